@@ -12,7 +12,7 @@ pub mod listed;
 mod report;
 mod stages;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use crate::claim::RestoreLock;
-use crate::format::{FORMAT_WITHOUT_ARCHIVES, SavedConfiguration};
+use crate::format::{BucketHeader, FORMAT_WITHOUT_ARCHIVES, SavedConfiguration};
 use crate::progress::{Job, JobStep};
 use crate::{Backups, refusal_error};
 use contents::{Contents, Upload};
@@ -31,7 +31,7 @@ use ringfort_base::time::{self, WallTime};
 use ringfort_features::fleets::manage;
 use ringfort_kv::row_write::ExistingValuePolicy;
 use ringfort_proto::control::replace::staging_bucket;
-use ringfort_proto::control::{Command, State, restore};
+use ringfort_proto::control::{Bucket, Command, State, restore};
 use ringfort_proto::kv::key::check_bucket_name;
 use ringfort_proto::level::Level;
 use ringfort_proto::refusal::Refused;
@@ -311,34 +311,7 @@ impl Backups {
             .into_iter()
             .map(|saved| saved.header)
             .collect();
-        let unknown_exclusion = options
-            .excluded_buckets
-            .iter()
-            .find(|name| selected_headers.iter().all(|header| header.name != **name));
-        let unmatched_bucket = if selected_headers.is_empty() {
-            options.bucket.as_ref()
-        } else {
-            None
-        };
-        if let Some(bucket) = unmatched_bucket.or(unknown_exclusion) {
-            let saved_names =
-                restore::quoted_list(contents.buckets.iter().map(|saved| &saved.header.name));
-            let flag = if selected_headers.is_empty() && options.bucket.is_some() {
-                "--bucket"
-            } else {
-                "--without"
-            };
-            return Err(refusal_error(format!(
-                "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved_names}"
-            )));
-        }
-        if let Some(bucket) = &options.bucket
-            && selected_headers.iter().any(|header| header.left_out)
-        {
-            return Err(refusal_error(format!(
-                "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
-            )));
-        }
+        check_selection(&contents, &options, &selected_headers)?;
 
         // Verify the app before the saved settings apply, so that a backup cannot supply the key
         // that makes its own app trusted.
@@ -583,7 +556,6 @@ impl Restore {
         let Self {
             backups,
             caller,
-            contents,
             lock,
             job,
             ..
@@ -642,19 +614,7 @@ impl Restore {
             // Attach the sinks only after the values are stored. Otherwise each restored value
             // would be delivered as a change.
             if is_full_restore {
-                let sink_buckets = runtime.block_on(backups.restore_sinks(
-                    caller,
-                    &contents.configuration.sinks,
-                    &filled,
-                    report,
-                ))?;
-                if !sink_buckets.is_disjoint(&contents.undelivered_sink_buckets) {
-                    cursor.store_undelivered(
-                        backups,
-                        &contents.undelivered_lines,
-                        &sink_buckets,
-                    )?;
-                }
+                self.attach_sinks(&mut cursor, &filled, report)?;
             }
             if stage_index == 0 && self.restores_definitions() {
                 runtime.block_on(Box::pin(self.restore_definitions(report)))?;
@@ -677,15 +637,14 @@ impl Restore {
             (Some(name), None) => {
                 // Stop the app only now. It could keep running while the replacement bucket was
                 // filled.
-                if self.options.hold_app
-                    && backups
-                        .control
-                        .state()
-                        .sections
-                        .app
-                        .active_version()
-                        .is_some()
-                {
+                let has_app = backups
+                    .control
+                    .state()
+                    .sections
+                    .app
+                    .active_version()
+                    .is_some();
+                if self.options.hold_app && has_app {
                     runtime.block_on(backups.hold_app(caller, report))?;
                 }
                 runtime.block_on(Box::pin(self.switch_to_staging(name, &last_filled, report)))?;
@@ -699,6 +658,33 @@ impl Restore {
             }
         }
         Ok(rows)
+    }
+
+    /// Restores the sinks of the `filled` buckets, with the changes that they had not delivered. Blocks.
+    fn attach_sinks(
+        &self,
+        cursor: &mut BackupCursor<'_>,
+        filled: &BTreeMap<String, Bucket>,
+        report: &mut RestoreReport,
+    ) -> Result<(), NodeError> {
+        let Self {
+            backups,
+            caller,
+            contents,
+            ..
+        } = self;
+        let runtime = tokio::runtime::Handle::current();
+
+        let sink_buckets = runtime.block_on(backups.restore_sinks(
+            caller,
+            &contents.configuration.sinks,
+            filled,
+            report,
+        ))?;
+        if !sink_buckets.is_disjoint(&contents.undelivered_sink_buckets) {
+            cursor.store_undelivered(backups, &contents.undelivered_lines, &sink_buckets)?;
+        }
+        Ok(())
     }
 
     /// Restores the tasks, sources, settings and app, and the users and tokens if they were not
@@ -767,4 +753,41 @@ fn describe_rejected_rows(rows: &ImportReport) -> Vec<String> {
         .iter()
         .map(|RowError { line, reason, .. }| format!("line {line}, {reason}"))
         .collect()
+}
+
+/// Refuses options that name a bucket which the backup lacks, or whose values it left out.
+fn check_selection(
+    contents: &Contents,
+    options: &RestoreOptions,
+    selected_headers: &[BucketHeader],
+) -> Result<(), NodeError> {
+    let unknown_exclusion = options
+        .excluded_buckets
+        .iter()
+        .find(|name| selected_headers.iter().all(|header| header.name != **name));
+    let unmatched_bucket = if selected_headers.is_empty() {
+        options.bucket.as_ref()
+    } else {
+        None
+    };
+    if let Some(bucket) = unmatched_bucket.or(unknown_exclusion) {
+        let saved_names =
+            restore::quoted_list(contents.buckets.iter().map(|saved| &saved.header.name));
+        let flag = if selected_headers.is_empty() && options.bucket.is_some() {
+            "--bucket"
+        } else {
+            "--without"
+        };
+        return Err(refusal_error(format!(
+            "there is no bucket `{bucket}` in this backup (`{flag}`); it has {saved_names}"
+        )));
+    }
+    if let Some(bucket) = &options.bucket
+        && selected_headers.iter().any(|header| header.left_out)
+    {
+        return Err(refusal_error(format!(
+            "the values of bucket `{bucket}` were left out of this backup by `backup_without`"
+        )));
+    }
+    Ok(())
 }

@@ -440,6 +440,12 @@ impl DocumentPage {
         } else {
             String::new()
         };
+        self.set_diff(&diff);
+        Ok(())
+    }
+
+    /// Shows the first lines of a unified diff, without its header.
+    fn set_diff(&mut self, diff: &str) {
         let css_class = |line: &str| match line.chars().next() {
             Some('+') => "added",
             Some('-') => "removed",
@@ -453,7 +459,6 @@ impl DocumentPage {
             .map(|line| (css_class(line), line.to_owned()));
         self.diff = lines.by_ref().take(DIFF_LINES_SHOWN_MAX).collect();
         self.is_diff_truncated = lines.next().is_some();
-        Ok(())
     }
 }
 

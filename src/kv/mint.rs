@@ -130,21 +130,7 @@ impl Keys {
             self.check_space_for_write(key, update, rule, log_target.map(|(log, _)| log));
 
         let (pending, version) = self.0.store.update(key, |old, next| {
-            let stamp_lower_bound = next
-                .highest_purged
-                .max(view.state.timestamp_floor(key.bucket()));
-            let fixed_stamp = match rule {
-                MintRule::WithTimestamp(stamp) => Some(stamp),
-                MintRule::Always | MintRule::SkipIf(_) | MintRule::AboveTimestamp { .. } => None,
-            };
-            let next = NextVersion {
-                highest_purged: stamp_lower_bound,
-                ..next
-            };
-            let new_version = NewVersion {
-                fixed_stamp,
-                ..self.next_version(view, key, update, next)
-            };
+            let new_version = self.next_version_under(rule, view, key, update, next);
             let dot = Dot {
                 actor: new_version.actor,
                 counter: new_version.counter,
@@ -238,6 +224,32 @@ impl Keys {
             version: version?,
             pending,
         })
+    }
+
+    /// Like [`Self::next_version`], but above the bucket's timestamp floor, and with the timestamp
+    /// that `rule` prescribes, if any.
+    fn next_version_under(
+        &self,
+        rule: MintRule<'_>,
+        view: &View,
+        key: &IndexKey,
+        update: &Update,
+        next: NextVersion,
+    ) -> NewVersion {
+        let timestamp_floor = view.state.timestamp_floor(key.bucket());
+        let next = NextVersion {
+            highest_purged: next.highest_purged.max(timestamp_floor),
+            ..next
+        };
+        let fixed_stamp = match rule {
+            MintRule::WithTimestamp(stamp) => Some(stamp),
+            MintRule::Always | MintRule::SkipIf(_) | MintRule::AboveTimestamp { .. } => None,
+        };
+
+        NewVersion {
+            fixed_stamp,
+            ..self.next_version(view, key, update, next)
+        }
     }
 
     fn check_space_for_write(

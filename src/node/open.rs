@@ -3,6 +3,7 @@
 //! interrupted first start resumes.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,15 +116,9 @@ pub async fn open(
 
     let last_start_ms = identity
         .is_initialized
-        .then(|| marks_file.read(|marks_file| marks_file.last_incarnation));
-    let incarnation_number = incarnation::next_number(&marks_file);
-    if identity.is_initialized {
-        incarnation::save_number(&marks_file, incarnation_number);
-    }
-    let incarnation = Incarnation {
-        number: incarnation_number,
-        tie_breaker: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
-    };
+        .then(|| marks_file.read(|marks| marks.last_incarnation));
+    let incarnation =
+        next_incarnation(&identity, &marks_file).map_err(io_error("asking for randomness"))?;
 
     let (transport, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(PeerLanes::new(transport.peers.clone()));
@@ -136,7 +131,7 @@ pub async fn open(
     )
     .await?;
     let start_positions = StartPositions {
-        incarnation: incarnation_number,
+        incarnation: incarnation.number,
         data_position: 0,
         control_position: control_report.last_group,
         has_other_voters: suspend_voting(&raft_group, &identity, &durability_file),
@@ -177,7 +172,7 @@ pub async fn open(
 
     // `begin_incarnation` must come after the store is opened: it writes to the journal's
     // directory, which has to be empty when the first start opens the store.
-    begin_incarnation(&marks_file, incarnation_number, &store);
+    begin_incarnation(&marks_file, incarnation.number, &store);
 
     // The time of the previous start (an incarnation number is also a timestamp). A node that has
     // just joined uses 0, because it receives values that were written before its first start.
@@ -215,6 +210,19 @@ pub async fn open(
         data_dir_lock,
         transport,
         declaration,
+    })
+}
+
+/// Returns the incarnation that identifies this start of the node to its peers.
+fn next_incarnation(identity: &Identity, marks: &MarksFile) -> io::Result<Incarnation> {
+    let number = incarnation::next_number(marks);
+    if identity.is_initialized {
+        incarnation::save_number(marks, number);
+    }
+
+    Ok(Incarnation {
+        number,
+        tie_breaker: rng::nonzero_u64()?,
     })
 }
 

@@ -122,20 +122,14 @@ impl Inner {
             // which restricts a node that may have lost data, must allow the leader's term. And the
             // leader must have shown that its log continues this node's (`Request::Introduce`).
             Request::Append { ballot, .. } if is_senders_ballot(ballot) && !may_accept(ballot) => {
-                match self.promised_ballot() {
-                    Some(promised_ballot) => {
-                        Response::Appended(AppendOutcome::HigherVote(promised_ballot))
-                    }
-                    None => refused_by_vote_guard(),
-                }
+                self.refuse_leader(|promised| {
+                    Response::Appended(AppendOutcome::HigherVote(promised))
+                })
             }
             Request::SnapshotChunk { ballot, .. }
                 if is_senders_ballot(ballot) && !may_accept(ballot) =>
             {
-                match self.promised_ballot() {
-                    Some(promised_ballot) => Response::SnapshotChunk(promised_ballot),
-                    None => refused_by_vote_guard(),
-                }
+                self.refuse_leader(Response::SnapshotChunk)
             }
             Request::Append { ballot, .. } | Request::SnapshotChunk { ballot, .. }
                 if is_senders_ballot(ballot) && self.needs_introduction(ballot) =>
@@ -211,6 +205,13 @@ impl Inner {
             Request::ReadIndex => self.handle_read_index().await,
             Request::LeaderContact => self.handle_contact(),
         }
+    }
+
+    /// Refuses a leader whose term the vote guard does not allow. If this node has promised a
+    /// ballot, `higher_vote` reports it to that leader.
+    fn refuse_leader(&self, higher_vote: fn(Ballot) -> Response) -> Response {
+        self.promised_ballot()
+            .map_or_else(refused_by_vote_guard, higher_vote)
     }
 
     fn handle_fragment(&self, from: NodeId, transfer: u64, offset: u32, bytes: &[u8]) -> Response {

@@ -8,6 +8,7 @@ use ringfort_base::time::millis;
 use ringfort_net::peer::trouble::{ConnectionFailure, Kind};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
+use ringfort_proto::cluster::member::message::StatusReport;
 use ringfort_proto::cluster::member::view::{PeerState, Status, StatusReason};
 use ringfort_proto::control::members::Member;
 
@@ -86,17 +87,11 @@ pub(super) fn down_findings(
     }
 
     if peer.reason == StatusReason::NoAnswer && exit_reason.is_none() {
-        let last_gossip_text = match &peer.report {
-            Some(last_gossip) => {
-                format!(
-                    " Its last figures: {} requests a second, load {} %, {} MiB of disk free.",
-                    last_gossip.requests_per_s,
-                    last_gossip.load_percent,
-                    to_mib(last_gossip.disk.free)
-                ) + &gossiped::describe_last_alarms(last_gossip.alarms)
-            }
-            None => String::new(),
-        };
+        let last_gossip_text = peer
+            .report
+            .as_ref()
+            .map(describe_last_report)
+            .unwrap_or_default();
         let cause_details = connect_failure.as_ref().map_or_else(
             || " The cause is not known yet.".to_owned(),
             describe_connect_failure,
@@ -104,12 +99,7 @@ pub(super) fn down_findings(
         let cause = format!(
             "Machine `{name}` suddenly stopped answering.{cause_details}{last_gossip_text}"
         );
-        let advice_text = advice(
-            connect_failure
-                .as_ref()
-                .map(|connect_failure| connect_failure.kind),
-            name,
-        );
+        let advice_text = advice(connect_failure.as_ref().map(|failure| failure.kind), name);
         findings.push(Finding::new(
             Code::MemberVanished,
             subject,
@@ -138,15 +128,27 @@ pub(super) fn down_findings(
     let down_finding = Finding::new(Code::MemberDown, subject, cause, advice_text);
     // A member that this node has not reached yet may still be starting, so delay its alarm.
     let is_never_seen = peer.reason == StatusReason::NoContact;
+    let raise_delay_ms = if is_never_seen {
+        millis(FIRST_CONTACT_GRACE)
+    } else {
+        0
+    };
     findings.push(Finding {
-        raise_delay_ms: if is_never_seen {
-            millis(FIRST_CONTACT_GRACE)
-        } else {
-            0
-        },
+        raise_delay_ms,
         ..down_finding
     });
     findings
+}
+
+/// Describes the last report of a member before it vanished, with a leading space.
+fn describe_last_report(report: &StatusReport) -> String {
+    format!(
+        " Its last figures: {} requests a second, load {} %, {} MiB of disk free.{}",
+        report.requests_per_s,
+        report.load_percent,
+        to_mib(report.disk.free),
+        gossiped::describe_last_alarms(report.alarms)
+    )
 }
 
 fn is_alive(peer: &PeerState) -> bool {

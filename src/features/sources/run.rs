@@ -271,22 +271,7 @@ impl Attempt<'_> {
     async fn apply_file(&mut self, file: File, file_info: FileInfo) -> Result<(), RunFailure> {
         let definition = &self.source.definition;
         let hash = file_info.hash();
-        let mut parse_options = parse_options_for(definition, &file_info.first_bytes)?;
-
-        // Many servers declare Latin-1 for every file, so use their charset only for a file that is
-        // not UTF-8.
-        if parse_options.encoding.is_none()
-            && file_info.charset.is_some()
-            && !is_unicode_file(&file).await?
-        {
-            parse_options.encoding = file_info.charset;
-        }
-
-        let options = ImportOptions {
-            parse_options,
-            on_existing_key: ExistingValuePolicy::Replace,
-        };
-
+        let options = self.import_options(&file, &file_info).await?;
         let mut surveyed_file = self.sources.imports.survey(file, options).await?;
         let keys = surveyed_file.take_file_keys();
 
@@ -394,6 +379,28 @@ impl Attempt<'_> {
         };
         self.import_state.imported_file = (is_complete_import && has_no_ttl).then_some(imported);
         Ok(())
+    }
+
+    async fn import_options(
+        &self,
+        file: &File,
+        file_info: &FileInfo,
+    ) -> Result<ImportOptions, RunFailure> {
+        let mut parse_options = parse_options_for(&self.source.definition, &file_info.first_bytes)?;
+
+        // Many servers declare Latin-1 for every file, so use their charset only for a file that is
+        // not UTF-8.
+        if parse_options.encoding.is_none()
+            && file_info.charset.is_some()
+            && !is_unicode_file(file).await?
+        {
+            parse_options.encoding = file_info.charset;
+        }
+
+        Ok(ImportOptions {
+            parse_options,
+            on_existing_key: ExistingValuePolicy::Replace,
+        })
     }
 
     /// Whether the file lacks a column that the stored rows have. If so, the column changes are

@@ -181,11 +181,9 @@ impl Sections {
             operations,
         } = &state.sections;
         let program_sessions = &*state.tasks.sessions;
-        let table_options: BTreeMap<_, _> = sources
-            .iter()
-            .map(|(name, source)| (name, &source.definition.table))
-            .filter(|(_, table)| **table != TableOptions::default())
-            .collect();
+        let maps_without_ttl = &site.buckets_without_ttl;
+        let sign_ins = (session_audit, session_audit.records());
+        let table_options = Self::custom_table_options(sources);
         let records = [state.audit.records(), state.access_audit.records()];
 
         let encoded_sections = [
@@ -211,12 +209,8 @@ impl Sections {
                 .then(|| (RESTORED_MS, postcard::to_vec(last_full_restore_ms))),
             first_bucket_scoped_by_name
                 .map(|first_id| (FIRST_BUCKET_SCOPED_BY_NAME, postcard::to_vec(&first_id))),
-            (!site.buckets_without_ttl.is_empty()).then(|| {
-                (
-                    SITE_MAPS_WITHOUT_TTL,
-                    postcard::to_vec(&site.buckets_without_ttl),
-                )
-            }),
+            (!maps_without_ttl.is_empty())
+                .then(|| (SITE_MAPS_WITHOUT_TTL, postcard::to_vec(maps_without_ttl))),
             (!fleet_volumes.is_empty()).then(|| (FLEET_VOLUMES, postcard::to_vec(fleet_volumes))),
             (app.revision > 0).then(|| (APP, postcard::to_vec(app))),
             (!sink_authorizations.is_empty())
@@ -240,12 +234,7 @@ impl Sections {
             (!history.is_empty()).then(|| (HISTORY, postcard::to_vec(history))),
             (site.clock_offset_ms != 0)
                 .then(|| (SITE_CLOCK, postcard::to_vec(&site.clock_offset_ms))),
-            (session_audit.head().seq > 0).then(|| {
-                (
-                    SESSION_AUDIT,
-                    postcard::to_vec(&(session_audit, session_audit.records())),
-                )
-            }),
+            (session_audit.head().seq > 0).then(|| (SESSION_AUDIT, postcard::to_vec(&sign_ins))),
             (!table_options.is_empty()).then(|| (SOURCE_TABLES, postcard::to_vec(&table_options))),
             rolled_back_package.map(|package| (ROLLED_BACK_PACKAGE, postcard::to_vec(&package))),
             (fleet_generations.removal_count > 0)
@@ -257,6 +246,15 @@ impl Sections {
             .into_iter()
             .flatten()
             .map(|(tag, bytes)| Ok((tag, Blob(bytes?.into()))))
+            .collect()
+    }
+
+    /// Returns the table options of each source whose options differ from the defaults.
+    fn custom_table_options(sources: &Sources) -> BTreeMap<&String, &TableOptions> {
+        sources
+            .iter()
+            .map(|(name, source)| (name, &source.definition.table))
+            .filter(|(_, table)| **table != TableOptions::default())
             .collect()
     }
 
