@@ -425,7 +425,17 @@ impl LastSeen {
 
             let now_s = self.now_s();
             let removals = self.removals.lock();
-            let removed_ids = removals.ids_in(&fleet);
+            let mut removed_ids = removals.ids_in(&fleet);
+
+            let fleet = match self.key_after_repair(&fleet) {
+                Some(new_key) => {
+                    removed_ids.extend(removals.ids_in(&new_key));
+                    self.has_unsaved_changes.store(true, Ordering::Relaxed);
+                    new_key
+                }
+                None => fleet,
+            };
+
             let mut table = self.table.lock();
             for (id, contact) in rows {
                 // The node serves requests while it loads, so the table may already have a newer
@@ -436,6 +446,21 @@ impl LastSeen {
             }
         }
         result
+    }
+
+    /// Returns the fleet's current key, if a repair has lowered its generation below that of
+    /// `saved_key`. A generation counts the fleets that were removed earlier, so it falls when a
+    /// repair of the Raft log loses such a removal.
+    fn key_after_repair(&self, saved_key: &str) -> Option<String> {
+        let state = self.control.state();
+        let (name, saved_generation) = saved_key.split_once('#')?;
+
+        // A node with peers repairs its log without loss. There a lower generation only means that the
+        // node has not caught up yet.
+        let is_lone_node = state.current_members().count() == 1;
+        let was_lowered = state.sections.fleets.contains_key(name)
+            && state.fleet_generation(name) < saved_generation.parse::<u64>().ok()?;
+        (is_lone_node && was_lowered).then(|| fleet_key(&state, name))
     }
 
     fn save(&self) -> io::Result<()> {

@@ -38,7 +38,7 @@ async fn listed(client: &Client, query: &str) -> Vec<String> {
 /// Restarts a node with contacts from long ago.
 async fn restart_with_old_contacts(node: &mut Node, numbers: Range<u32>) {
     node.stop();
-    write_contacts(&node.data, numbers.clone(), 1_700_000_000);
+    write_contacts(&node.data, "meters", numbers.clone(), 1_700_000_000);
     *node = members::start(
         node.data.parent().unwrap(),
         node.data.file_name().unwrap().to_str().unwrap(),
@@ -56,13 +56,13 @@ async fn restart_with_old_contacts(node: &mut Node, numbers: Range<u32>) {
     eventually("the contacts", async || has_loaded().await.then_some(())).await;
 }
 
-fn write_contacts(data: &Path, numbers: Range<u32>, at_s: u32) {
+fn write_contacts(data: &Path, fleet_key: &str, numbers: Range<u32>, at_s: u32) {
     let rows = Vec::from_iter(
         numbers.map(|number| (format!("meter-{number:07}"), (at_s, None::<u8>, 0_u8))),
     );
     let mut bytes = Vec::new();
     for page in rows.chunks(1000) {
-        let sealed = codec::seal(1, b"devices", &("meters", page));
+        let sealed = codec::seal(1, b"devices", &(fleet_key, page));
         bytes.extend(u32::try_from(sealed.len()).unwrap().to_le_bytes());
         bytes.extend(sealed);
     }
@@ -385,6 +385,20 @@ async fn a_machine_that_missed_the_removal_of_a_fleet_lists_none_of_its_devices(
     assert_eq!(first_list(&nodes[2]).await, ["new active"]);
 }
 
+#[tokio::test]
+async fn a_fleet_keeps_its_devices_when_a_repair_lowers_its_generation() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = members::start(dir.path(), "n1", None).await;
+    set_up(&node, definition(&factory())).await;
+    node.stop();
+
+    // The contacts were saved when the control log still had the removal of an earlier fleet.
+    write_contacts(&node.data, "meters#1", 0..1, 1_700_000_000);
+    node = members::start(dir.path(), "n1", None).await;
+
+    assert_eq!(first_list(&node).await, ["meter-0000000 quiet"]);
+}
+
 /// The list once the node has loaded its contacts.
 async fn first_list(node: &Node) -> Vec<String> {
     eventually("the contacts", async || {
@@ -401,6 +415,7 @@ async fn a_device_that_reports_hourly_is_active_within_a_longer_period() {
     node.stop();
     write_contacts(
         &node.data,
+        "meters",
         0..1,
         u32::try_from(WallTime::now().as_millis() / 1000 - 3600).unwrap(),
     );
