@@ -15,6 +15,7 @@ use ringfort_base::limits::IMPORT_STALL_TIMEOUT;
 use ringfort_http::body;
 use ringfort_http::path::Param;
 use ringfort_http::problem::Problem;
+use ringfort_http::query::bad_parameter;
 use ringfort_http::route::Route;
 use ringfort_node::Node;
 use ringfort_proto::access::scope::Need;
@@ -95,7 +96,8 @@ pub async fn upload_release(
     request: Request,
 ) -> Result<(StatusCode, Json<UpdateView>), Problem> {
     let (parts, body) = request.into_parts();
-    let stage_only = parse_flag(parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?.text("wait")?);
+    let query = parameter::parse(&parts.uri, UPLOAD_PARAMETERS)?;
+    let stage_only = parse_flag("wait", query.text("wait")?)?;
     let update_view = node
         .updates
         .offer_release(
@@ -116,8 +118,8 @@ pub async fn apply_action(
 ) -> Result<Json<UpdateView>, Problem> {
     let action_name = ACTION_PARAM.extract(&uri)?;
     if action_name == "fetch" {
-        let includes_pre_releases =
-            parse_flag(parameter::parse(&uri, ACTION_PARAMETERS)?.text("pre_releases")?);
+        let query = parameter::parse(&uri, ACTION_PARAMETERS)?;
+        let includes_pre_releases = parse_flag("pre_releases", query.text("pre_releases")?)?;
         let channel = if includes_pre_releases {
             ReleaseChannel::PreReleases
         } else {
@@ -135,14 +137,14 @@ pub async fn apply_action(
     ))
 }
 
-/// Parses a query flag leniently. Any value, even an empty one, means true, except for the usual
-/// spellings of false.
-fn parse_flag(parameter_value: Option<&str>) -> bool {
-    parameter_value.is_some_and(|value| {
-        !["false", "0", "no", "off"]
-            .iter()
-            .any(|spelling| value.eq_ignore_ascii_case(spelling))
-    })
+/// Parses the value of the query flag `name`. It accepts the usual spellings of true and false, and
+/// takes an empty value for true.
+fn parse_flag(name: &str, value: Option<&str>) -> Result<bool, Problem> {
+    match value.map(str::to_ascii_lowercase).as_deref() {
+        None | Some("false" | "0" | "no" | "off") => Ok(false),
+        Some("" | "true" | "1" | "yes" | "on") => Ok(true),
+        Some(_) => Err(bad_parameter(name, "true or false")),
+    }
 }
 
 const UPLOAD_PARAMETERS: &[Parameter] = &[parameter::query(
@@ -174,14 +176,17 @@ mod tests {
     use super::parse_flag;
 
     #[test]
-    fn the_usual_spellings_of_false_do_not_set_a_flag() {
+    fn a_flag_takes_the_usual_spellings_and_refuses_others() {
+        let parse = |value| parse_flag("wait", value).ok();
+
         assert_eq!(
-            [None, Some("false"), Some("False"), Some("0")].map(parse_flag),
-            [false; 4]
+            [None, Some("false"), Some("False"), Some("0")].map(parse),
+            [Some(false); 4]
         );
         assert_eq!(
-            [Some("true"), Some("1"), Some("")].map(parse_flag),
-            [true; 3]
+            [Some("true"), Some("1"), Some("")].map(parse),
+            [Some(true); 3]
         );
+        assert_eq!(parse(Some("flase")), None);
     }
 }
