@@ -282,10 +282,8 @@ async fn down_machines_awaiting_rollback(client: &Client, update: &RolloutView) 
         .filter(|it| it.state != MachineState::Updated)
         .map(|it| &*it.name)
         .collect();
-    pending_machines
-        .iter()
-        .all(is_down)
-        .then(|| pending_machines.join(", "))
+    let are_all_down = !pending_machines.is_empty() && pending_machines.iter().all(is_down);
+    are_all_down.then(|| pending_machines.join(", "))
 }
 
 fn print_update(
