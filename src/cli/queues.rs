@@ -141,12 +141,7 @@ fn queue_api_path(queue: &str, suffix: &str, parameters: &[(&str, Option<&str>)]
 /// Deserializes the response directly. Going through `serde_json::Value` would reorder a job's
 /// fields and round its numbers.
 async fn parse_jobs(response: NodeResponse) -> Result<Jobs, Failure> {
-    serde_json::from_slice(&response.bytes().await?).map_err(|error| {
-        Failure::new(
-            Exit::Internal,
-            format!("the answer is not understood: {error}"),
-        )
-    })
+    output::parse_body(&response.bytes().await?)
 }
 
 pub async fn run(
