@@ -95,7 +95,7 @@ pub fn parse_response<T: DeserializeOwned>(response: &Value) -> Result<T, Failur
 
 /// Deserializes a response body without going through a [`Value`], which could reorder, round or
 /// reject some of its content.
-pub(crate) fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+pub fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     serde_json::from_slice(body)
         .map_err(|error| Failure::bad_data(format!("the answer is not understood: {error}")))
 }

@@ -1,7 +1,7 @@
 //! Probation is a series of health checks after a new release's first start, from a client's point
-//! of view. The release must respond, be ready, serve reads and stay within its error limit. Its
-//! memory must stay within twice that of the previous release, plus a margin. The checks use the
-//! control socket, the node's local Unix socket.
+//! of view. The release must respond, be ready, reach the control group (the cluster's Raft group),
+//! serve reads and stay within its error limit. Its memory must stay within twice that of the
+//! previous release, plus a margin. The checks use the node's local Unix socket.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use ringfort_base::exit::Exit;
 use ringfort_base::limits::RELEASE_PROBATION;
 use ringfort_base::time;
 use ringfort_cli::client::{Client, escape};
-use ringfort_cli::output::Failure;
+use ringfort_cli::output::{Failure, parse_body};
 use ringfort_runtime::procfs;
 use ringfort_store::slots::Trial;
 
@@ -89,7 +89,7 @@ pub async fn run(client: &Client, trial: Option<&Trial>) -> Result<(), Probation
     let Some(trial) = trial else { return Ok(()) };
     let (probation_length, start_timeout) = length_and_start_timeout();
     let started_at = time::mono();
-    while let Err(source) = check_ready(client).await {
+    while let Err(source) = check_started(client).await {
         if started_at.elapsed() > start_timeout {
             return Err(ProbationError::NeverReady {
                 timeout: start_timeout,
@@ -194,6 +194,25 @@ async fn check_ready(client: &Client) -> Result<(), Failure> {
     match get_text(client, "/readyz").await {
         Err(failure) if !failure.has_code("draining") => Err(failure),
         Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Checks that the node is ready, and has reached the leader of the control group since it started.
+/// A release that cannot reach the leader would never receive a command to roll back.
+async fn check_started(client: &Client) -> Result<(), Failure> {
+    check_ready(client).await?;
+
+    let status: Value = parse_body(get_text(client, "/v1/status").await?.as_bytes())?;
+    if status
+        .pointer("/control/contact_ms")
+        .is_some_and(Value::is_u64)
+    {
+        Ok(())
+    } else {
+        Err(Failure::new(
+            Exit::Unavailable,
+            "it has no contact with the control group",
+        ))
     }
 }
 

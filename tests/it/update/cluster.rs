@@ -69,6 +69,22 @@ async fn a_rollback_does_not_wait_for_a_machine_that_is_down() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_release_that_cannot_reach_the_control_group_fails_its_probation() {
+    let site = Site::start(&[]).await;
+    let cuts = site.dir.path().join("cuts");
+    fs::write(&cuts, "control").unwrap();
+    let cut_control_lane = format!("export RINGFORT_TEST_CUT_FILE={}", cuts.display());
+    let file = release(site.dir.path(), "9.0.0", &cut_control_lane);
+
+    let upload = call(&site.nodes[0].owner(), "POST", "/v1/update", &[], file).await;
+    assert_eq!(upload.status, 202, "{upload:?}");
+
+    let view = ends(&site.nodes[1], &["stopped"]).await;
+    assert!(view.to_string().contains("control group"), "{view}");
+    site.until_they_run(&[0, 1, 2], OWN).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deployment_warns_during_an_upgrade_by_hand() {
     let mut site = Site::start(&AS_OLDER).await;
     set(&site.nodes[0].owner(), "app_unsigned", "true").await;
