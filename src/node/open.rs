@@ -80,14 +80,14 @@ pub async fn open(
     options: NodeOptions,
     on_poison: impl Fn() -> OnPoison,
 ) -> Result<OpenNode, NodeOpenError> {
-    let data_dir_lock = lock_data_dir(&options.data_dir).await?;
-    unused::finish_cluster_change(&data_dir_lock)?;
+    let data_dir = lock_data_dir(&options.data_dir).await?;
+    unused::finish_cluster_change(&data_dir)?;
 
-    let identity_dir = data_dir_lock.subdir("identity");
+    let identity_dir = data_dir.subdir("identity");
     // A copied directory would act under another machine's identity, so check for a copy before any
     // peer connection. The check must also precede `note_stage` below: after that call, the
     // supervisor process treats the directory as this node's and reports an exit to the peers.
-    let other_nodes = check_not_copied(&options, &data_dir_lock, &identity_dir).await?;
+    let other_nodes = check_not_copied(&options, &data_dir, &identity_dir).await?;
     flight::note_stage(Stage::HoldsDataDir);
 
     let ResolvedIdentity {
@@ -96,7 +96,7 @@ pub async fn open(
         listener,
         reachable_at,
         advertised,
-    } = resolve_identity(&options, &data_dir_lock, &identity_dir).await?;
+    } = resolve_identity(&options, &data_dir, &identity_dir).await?;
     record_worker_identity(&identity);
     let declaration = declaration(&options, reachable_at, advertised);
 
@@ -110,9 +110,9 @@ pub async fn open(
         generation: 0,
         tag: rng::nonzero_u64().map_err(io_error("asking for randomness"))?,
     };
-    control_files::prepare(&data_dir_lock, &identity, journal_identity)?;
+    control_files::prepare(&data_dir, &identity, journal_identity)?;
     let (durability_file, marks_file) =
-        damaged_files::open_durability_and_marks_files(&data_dir_lock, &identity)?;
+        damaged_files::open_durability_and_marks_files(&data_dir, &identity)?;
 
     let last_start_ms = identity
         .is_initialized
@@ -122,31 +122,20 @@ pub async fn open(
 
     let (transport, inbox) = start_transport(&identity_dir, &identity, listener, incarnation)?;
     let lanes = Arc::new(PeerLanes::new(transport.peers.clone()));
-    let (raft_group, control_report) = open_raft_group(
-        &data_dir_lock,
-        &identity,
-        journal_identity,
-        &lanes,
-        on_poison(),
-    )
-    .await?;
+    let (raft, control_report) =
+        open_raft_group(&data_dir, &identity, journal_identity, &lanes, on_poison()).await?;
     let start_positions = StartPositions {
         incarnation: incarnation.number,
         data_position: 0,
         control_position: control_report.last_group,
-        has_other_voters: suspend_voting(&raft_group, &identity, &durability_file),
+        has_other_voters: suspend_voting(&raft, &identity, &durability_file),
     };
 
-    require_peer_listener(&options, &transport, &raft_group.state())?;
-    copies::refuse_outdated_copy(identity.node, &other_nodes, &raft_group.state())?;
+    require_peer_listener(&options, &transport, &raft.state())?;
+    copies::refuse_outdated_copy(identity.node, &other_nodes, &raft.state())?;
 
-    inbox.set_group(raft_group.clone());
-    if let Some(peers) = &transport.peers {
-        register_peers(peers, neighbours, &raft_group.state());
-        drill::start_fault_injection(peers, identity.node);
-    }
-    // The `drill` calls start fault injection, if an environment variable enables it.
-    drill::kept::spawn_panic_injector();
+    inbox.set_group(raft.clone());
+    connect_to_peers(&transport, neighbours, &raft.state(), identity.node);
     log_replay("control", &control_report);
 
     let owner = StoreOwner {
@@ -154,10 +143,10 @@ pub async fn open(
         node: identity.node,
         is_first_start: !identity.is_initialized,
     };
-    let state = raft_group.state();
+    let state = raft.state();
     let open_store = || {
         damaged_files::open_store(
-            &data_dir_lock,
+            &data_dir,
             &identity,
             owner,
             &state,
@@ -165,10 +154,10 @@ pub async fn open(
             &on_poison,
         )
     };
-    control_files::drop_disputed_buckets(&data_dir_lock, &state, owner, || Ok(open_store()?.0))?;
+    control_files::drop_disputed_buckets(&data_dir, &state, owner, || Ok(open_store()?.0))?;
     let (store, store_report) = open_store()?;
     log_replay("store", &store_report);
-    control_files::refuse_outdated_control_state(&data_dir_lock, &raft_group.state(), &store)?;
+    control_files::refuse_outdated_control_state(&data_dir, &raft.state(), &store)?;
 
     // `begin_incarnation` must come after the store is opened: it writes to the journal's
     // directory, which has to be empty when the first start opens the store.
@@ -177,17 +166,15 @@ pub async fn open(
     // The time of the previous start (an incarnation number is also a timestamp). A node that has
     // just joined uses 0, because it receives values that were written before its first start.
     let previous_start_ms = last_start_ms.or(identity.has_joined.then_some(0));
-    let clock = WallClock::open(&data_dir_lock.subdir("journal"), previous_start_ms)
+    let clock = WallClock::open(&data_dir.subdir("journal"), previous_start_ms)
         .map_err(io_error("reading what is known of the clock"))?;
 
-    let context_secret = first::initialize_control_state(&raft_group, &identity)
-        .await?
-        .context_secret();
+    let cluster_identity = first::initialize_control_state(&raft, &identity).await?;
     confirm_first_start(&identity_dir, &identity)?;
 
     let storage = OpenedStorage {
         store,
-        raft_group,
+        raft_group: raft,
         marks_file,
         durability_file,
         start_positions: StartPositions {
@@ -195,7 +182,7 @@ pub async fn open(
             ..start_positions
         },
         clock,
-        context_secret,
+        context_secret: cluster_identity.context_secret(),
     };
     let node = assemble(options, identity, authority, storage)?;
     node.disk_monitor
@@ -207,7 +194,7 @@ pub async fn open(
     inbox.set_node(node.clone());
     Ok(OpenNode {
         node,
-        data_dir_lock,
+        data_dir_lock: data_dir,
         transport,
         declaration,
     })
@@ -224,6 +211,21 @@ fn next_incarnation(identity: &Identity, marks: &MarksFile) -> io::Result<Incarn
         number,
         tie_breaker: rng::nonzero_u64()?,
     })
+}
+
+/// Gives the transport the addresses of the other nodes. Also starts fault injection, if an
+/// environment variable enables it.
+fn connect_to_peers(
+    transport: &GossipTransport,
+    neighbours: Vec<Neighbour>,
+    state: &control::State,
+    node: NodeId,
+) {
+    if let Some(peers) = &transport.peers {
+        register_peers(peers, neighbours, state);
+        drill::start_fault_injection(peers, node);
+    }
+    drill::kept::spawn_panic_injector();
 }
 
 /// Fails if the journals belong to another node, or if another machine runs with this node's id.
