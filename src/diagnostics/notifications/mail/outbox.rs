@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use super::relay::{COMMAND_TIMEOUT, FailureKind, Relay, RelayFailure};
 use super::{SendError, queue};
+use ringfort_base::backoff::Backoff;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
 use ringfort_proto::alarm_code::Code;
@@ -60,36 +61,40 @@ struct DeliveryState {
     /// retry at once.
     settings: Option<(MailOptions, Option<String>)>,
     /// A failure that blocks all mail.
-    blocked: Option<Backoff>,
+    blocked: Option<PendingRetry>,
     /// The failures that concern a single mail, by its file.
-    deferred: BTreeMap<PathBuf, Backoff>,
+    deferred: BTreeMap<PathBuf, PendingRetry>,
     /// The time and the reason of the relay's last permanent rejection of a mail.
     last_rejection: Option<(Instant, String)>,
     last_login_at: Option<Instant>,
 }
 
-struct Backoff {
+/// A failure of the relay, and the time of the next attempt.
+struct PendingRetry {
     failing_since: Instant,
     retry_at: Instant,
-    delay: Duration,
+    backoff: Backoff,
     failure: RelayFailure,
 }
 
-impl Backoff {
+impl PendingRetry {
     fn after_failure(previous: Option<Self>, failure: RelayFailure) -> Self {
         let now = time::mono();
-        let doubled_delay = previous
-            .as_ref()
-            .map(|backoff| (backoff.delay * 2).min(RETRY_DELAY_MAX));
+        let (failing_since, mut backoff) = match previous {
+            Some(previous) => (previous.failing_since, previous.backoff),
+            None => (now, Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
+        };
+
         let delay = if failure.kind == FailureKind::Login {
             LOGIN_RETRY_DELAY
         } else {
-            doubled_delay.unwrap_or(RETRY_DELAY_MIN)
+            // No jitter, which could shorten the delay to less than a greylisting delay.
+            backoff.next_delay(0)
         };
         Self {
-            failing_since: previous.map_or(now, |backoff| backoff.failing_since),
+            failing_since,
             retry_at: now + delay,
-            delay,
+            backoff,
             failure,
         }
     }
@@ -110,7 +115,7 @@ impl DeliveryState {
             {
                 tracing::warn!(why = failure.why, "mail waits for its relay");
                 worker::record_error(&failure.why);
-                self.blocked = Some(Backoff::after_failure(previous, failure));
+                self.blocked = Some(PendingRetry::after_failure(previous, failure));
                 None
             }
             other => {
@@ -207,7 +212,11 @@ impl Outbox {
                 };
             }
             delivery.deferred.retain(|path, _| paths.contains(path));
-            if delivery.blocked.as_ref().is_some_and(Backoff::is_active) {
+            if delivery
+                .blocked
+                .as_ref()
+                .is_some_and(PendingRetry::is_active)
+            {
                 return rejected_mails;
             }
 
@@ -230,7 +239,7 @@ impl Outbox {
                     .lock()
                     .deferred
                     .get(&path)
-                    .is_some_and(Backoff::is_active)
+                    .is_some_and(PendingRetry::is_active)
             {
                 continue;
             }
@@ -254,8 +263,9 @@ impl Outbox {
                 Some(failure) => {
                     tracing::warn!(why = failure.why, "a mail waits for its relay");
                     worker::record_error(&failure.why);
-                    let backoff = Backoff::after_failure(delivery.deferred.remove(&path), failure);
-                    delivery.deferred.insert(path, backoff);
+                    let retry =
+                        PendingRetry::after_failure(delivery.deferred.remove(&path), failure);
+                    delivery.deferred.insert(path, retry);
                 }
                 // The next mail would fail in the same way.
                 None if delivery.blocked.is_some() => break,
@@ -338,8 +348,8 @@ impl Outbox {
         delivery
             .blocked
             .as_ref()
-            .filter(|backoff| backoff.failure.kind == FailureKind::Login)
-            .map(|backoff| backoff.failure.why.clone())
+            .filter(|retry| retry.failure.kind == FailureKind::Login)
+            .map(|retry| retry.failure.why.clone())
     }
 
     /// Describes the current problem with mail, even if it may be transient.
@@ -360,20 +370,20 @@ impl Outbox {
         let blocked = delivery
             .blocked
             .as_ref()
-            .filter(|backoff| backoff.failing_since.elapsed() >= unreachable_for);
-        let backoff = blocked.or_else(|| {
+            .filter(|retry| retry.failing_since.elapsed() >= unreachable_for);
+        let retry = blocked.or_else(|| {
             delivery
                 .deferred
                 .values()
-                .find(|backoff| backoff.failing_since.elapsed() >= deferred_for)
+                .find(|retry| retry.failing_since.elapsed() >= deferred_for)
         });
         let recent_rejection = delivery
             .last_rejection
             .as_ref()
             .filter(|(at, _)| at.elapsed() < REJECTION_ALARM_DURATION);
 
-        if let Some(backoff) = backoff {
-            return Some(format!("Mail waits: {}.", backoff.failure.why));
+        if let Some(retry) = retry {
+            return Some(format!("Mail waits: {}.", retry.failure.why));
         }
         recent_rejection.map(|(_, why)| format!("A mail was given up: {why}."))
     }
