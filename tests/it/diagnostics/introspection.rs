@@ -346,10 +346,10 @@ async fn no_worker_of_an_idle_node_runs_in_a_busy_loop() {
 async fn a_failed_delivery_or_task_run_is_the_last_error_of_its_worker() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), "n1", None).await;
-    let closed_port = std::net::TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    // A socket that is bound but does not listen refuses connections, and keeps its port.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let closed_port = socket.local_addr().unwrap();
     for command in [
         "bucket create b".to_owned(),
         format!("sink create hook --bucket b --to http://{closed_port}/in"),

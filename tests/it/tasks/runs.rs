@@ -183,10 +183,10 @@ async fn a_program_that_fails_hangs_or_answers_late_gets_each_fence_once() {
         Signal::TERM,
     )
     .unwrap();
-    assert_eq!(
-        node.wait_until(Instant::now() + Duration::from_secs(1)),
-        None
-    );
+    eventually("the node begins to stop", async || {
+        client.get_bytes("/readyz").await.err()
+    })
+    .await;
     called.answer(200, &"€".repeat(9000)).await;
     node.wait();
     let node = Node::start(&node.data).await;
@@ -414,22 +414,19 @@ async fn nodes_without_a_majority_run_only_the_tasks_for_each_machine() {
     three_calls().await;
     define(&client, "one", json!({ "every": "10s", "call": one.url() })).await;
     cluster.cut("control gossip requests bulk");
-    three_calls().await;
-    assert!(
-        tokio::time::timeout(Duration::from_secs(1), one.called())
-            .await
-            .is_err()
-    );
+    // By the second tick of `each`, a call of `one` for the first tick would have arrived.
+    let two_ticks = async {
+        three_calls().await;
+        three_calls().await;
+    };
+    tokio::select! {
+        _ = one.called() => panic!("a task for one machine ran without a majority"),
+        () = two_ticks => {}
+    }
     cluster.cut("");
     one.called().await.answer(200, "").await;
-    assert!(
-        rows(&client, "each", 6)
-            .await
-            .iter()
-            .filter(|row| row["outcome"] == "ok")
-            .count()
-            == 6
-    );
+    let runs = rows(&client, "each", 9).await;
+    assert_eq!(runs.iter().filter(|row| row["outcome"] == "ok").count(), 9);
 }
 
 #[tokio::test]

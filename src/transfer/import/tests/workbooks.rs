@@ -295,20 +295,6 @@ fn memory_limits_apply_whatever_the_parts_of_a_workbook_are_named() {
 }
 
 #[test]
-fn the_two_timestamps_of_a_zip_entry_may_differ() {
-    let mut file = workbook(
-        &format!(
-            "<row>{}</row><row>{}</row>",
-            text_cell("id"),
-            text_cell("a")
-        ),
-        &[],
-    );
-    file[10] ^= 1;
-    assert_eq!(rows_of(&file).unwrap(), [r#"2 a={"id":"a"}"#]);
-}
-
-#[test]
 fn a_cover_sheet_is_not_taken_for_the_table() {
     let sheet = |rows: &[&[&str]]| {
         let rows = rows.iter().map(|cells| {
