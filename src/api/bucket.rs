@@ -87,7 +87,8 @@ pub(crate) fn routes() -> Routes {
 pub struct BucketView {
     pub name: String,
     #[schemars(transform = schema::one_of(&["siblings", "lww", "map", "strong", "register", "file", "queue"]))]
-    pub kind: String,
+    #[schemars(with = "String")]
+    pub kind: Kind,
     /// The number of replicas of each key.
     pub n: u8,
     /// How many replicas must respond to a read.
@@ -166,7 +167,7 @@ fn bucket_view(node: &Node, name: &str, bucket: &Bucket) -> BucketView {
     let definition = &bucket.definition;
     BucketView {
         name: name.to_owned(),
-        kind: definition.kind.name().to_owned(),
+        kind: definition.kind,
         n: definition.n,
         r: definition.r,
         w: definition.w,

@@ -13,6 +13,7 @@ use crate::{output, prompt};
 use ringfort_api::bucket::{BucketView, Buckets, PutBucketRequest};
 use ringfort_base::units;
 use ringfort_proto::control::replace;
+use ringfort_proto::kv::bucket::Kind;
 
 /// `ringfort bucket`.
 #[derive(Subcommand, Debug)]
@@ -161,7 +162,7 @@ async fn may_have_values(client: &Client, name: &str) -> Result<bool, Failure> {
         bucket => bucket?.kind,
     };
 
-    let (route, rows_field) = if kind == "file" {
+    let (route, rows_field) = if kind == Kind::File {
         ("files", "files")
     } else {
         ("kv", "keys")
@@ -189,7 +190,7 @@ fn print_buckets(buckets: Vec<BucketView>) {
         |bucket| {
             (
                 &bucket.name,
-                &bucket.kind,
+                bucket.kind.name(),
                 bucket.n,
                 bucket.r,
                 bucket.w,

@@ -10,6 +10,7 @@ use hyper::StatusCode;
 use hyper::body::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
 use ringfort_base::{codec, open_files, rng, time};
+use ringfort_proto::kv::bucket::Kind;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Target, escape};
@@ -300,7 +301,7 @@ async fn ensure_bucket(client: &Client, bucket: &str) -> Result<bool, Failure> {
             Ok(false)
         }
         _other_status => {
-            if parse_response::<BucketView>(&response.json().await?)?.kind != "lww" {
+            if parse_response::<BucketView>(&response.json().await?)?.kind != Kind::Lww {
                 let message = format!(
                     "a load run needs a bucket of kind lww, which {bucket} is not; nothing was changed. Name another with \
                      --bucket; a missing one is created"

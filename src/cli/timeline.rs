@@ -10,6 +10,7 @@ use crate::output;
 use crate::output::{CommandResult, Failure};
 use crate::table::format_field;
 use ringfort_diagnostics::timeline::{EntryView, TimelineView};
+use ringfort_observe::event::Kind;
 
 /// The arguments of `ringfort timeline`.
 #[derive(Args, Debug)]
@@ -91,10 +92,10 @@ async fn resolve_node_number(client: &Client, node: &str) -> Result<String, Fail
 }
 
 fn print_entry(entry: &EntryView) {
-    let marker = match entry.kind.as_str() {
-        "alarm_raised" => "! ",
-        "alarm_cleared" => "ok ",
-        _ => "",
+    let marker = match Kind::from_name(&entry.kind) {
+        Some(Kind::AlarmRaised) => "! ",
+        Some(Kind::AlarmCleared) => "ok ",
+        Some(_) | None => "",
     };
     let reporters = format!("[{}]", format_field(&entry.told_by));
     let kind = format!("{marker}{}", entry.code.as_ref().unwrap_or(&entry.kind));

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::alarms::Alarms;
 use ringfort_admin::access::refusals::Refusals;
+use ringfort_base::release;
 use ringfort_base::time::{self, SteadyTime};
-use ringfort_base::{release, schema};
 use ringfort_cluster::handoff::{Handoff, PullProgress};
+use ringfort_cluster::members::ServingState;
 use ringfort_cluster::ring::Ring;
 use ringfort_cluster::survival::Survives;
 use ringfort_observe::alarm::AlarmDocument;
@@ -37,9 +38,8 @@ pub struct Status {
     pub release: String,
     pub commit: String,
     pub worker_pid: u32,
-    /// Whether the node serves requests: `yes`, `draining` or `recovering`.
-    #[schemars(transform = schema::one_of(&["yes", "draining", "recovering"]))]
-    pub serving: String,
+    /// Whether the node serves requests.
+    pub serving: ServingState,
     /// The addresses at which devices and programs reach the node.
     pub addresses: Vec<String>,
     /// Whether the node listens on loopback only, so that devices on other machines cannot reach
@@ -228,9 +228,9 @@ impl StatusReporter {
                 self.cluster.is_draining_or_stopping(),
                 self.cluster.is_serving(),
             ) {
-                (true, _) => "draining".to_owned(),
-                (false, true) => "yes".to_owned(),
-                (false, false) => "recovering".to_owned(),
+                (true, _) => ServingState::Draining,
+                (false, true) => ServingState::Yes,
+                (false, false) => ServingState::Recovering,
             },
             addresses: self.addresses.client_urls(),
             loopback_only: self.addresses.is_loopback_only(),

@@ -84,8 +84,10 @@ pub(super) async fn run(client: &Client, command: &ManageCommand, as_json: bool)
 async fn require_unused_name(client: &Client, name: &str) -> CommandResult {
     match fetch_bucket_kind(client, name).await? {
         Some(kind) => {
-            let message =
-                format!("`{name}` already exists as a bucket of kind {kind}; nothing was changed");
+            let message = format!(
+                "`{name}` already exists as a bucket of kind {}; nothing was changed",
+                kind.name()
+            );
             Err(Failure::bad_data(message))
         }
         None => Ok(()),
@@ -96,17 +98,19 @@ async fn require_unused_name(client: &Client, name: &str) -> CommandResult {
 /// another kind.
 async fn require_queue(client: &Client, name: &str) -> CommandResult {
     match fetch_bucket_kind(client, name).await? {
-        Some(kind) if kind == Kind::Queue.name() => Ok(()),
+        Some(Kind::Queue) => Ok(()),
         Some(kind) => {
-            let message =
-                format!("`{name}` is a bucket of kind {kind}, not a queue; nothing was changed");
+            let message = format!(
+                "`{name}` is a bucket of kind {}, not a queue; nothing was changed",
+                kind.name()
+            );
             Err(Failure::bad_data(message))
         }
         None => Err(Failure::not_found("queue", name)),
     }
 }
 
-async fn fetch_bucket_kind(client: &Client, name: &str) -> Result<Option<String>, Failure> {
+async fn fetch_bucket_kind(client: &Client, name: &str) -> Result<Option<Kind>, Failure> {
     match client.get::<BucketView>(&bucket::path(name)).await {
         Ok(bucket) => Ok(Some(bucket.kind)),
         Err(Failure {
