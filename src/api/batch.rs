@@ -32,7 +32,7 @@ use ringfort_http::reach::AccessedData;
 use ringfort_http::route::Route;
 use ringfort_kv::requests::{ReadOptions, Receipt, WriteOptions};
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{DELETES, OK, READS, WRITES};
+use ringfort_observe::outcomes::{DELETES, OK, READS, SeriesKind, WRITES};
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::embed;
@@ -392,7 +392,7 @@ async fn run_operation(
     };
     let outcome = Outcome {
         token: token_name,
-        ..Outcome::new(activity, ("bucket", &op.bucket), result_code)
+        ..Outcome::new(activity, (SeriesKind::Bucket, &op.bucket), result_code)
     };
     count::record_batch_operation(node, caller, &outcome, result.as_ref().err());
 

@@ -24,7 +24,7 @@ use ringfort_base::time;
 use ringfort_engine::wire::{BODY_BYTES_MAX, Content};
 use ringfort_net::call::Endpoint;
 use ringfort_observe::outcomes::dependencies::RecentError;
-use ringfort_observe::outcomes::{KIND_SERVER, NO_ADDRESS, OK};
+use ringfort_observe::outcomes::{NO_ADDRESS, OK, SeriesKind};
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::app::{AppCommand, Server};
 use ringfort_proto::control::Command;
@@ -328,7 +328,7 @@ impl ExternalServers {
             &Outcome {
                 detail,
                 duration,
-                ..Outcome::new("outgoing calls", (KIND_SERVER, server), result)
+                ..Outcome::new("outgoing calls", (SeriesKind::Server, server), result)
             },
             1,
         );

@@ -36,7 +36,7 @@ use ringfort_base::time;
 use ringfort_engine::wire::{self, Cause, Content, TEXT_BYTES_MAX, ToEngine};
 use ringfort_observe::outcomes::dependencies::{Dependencies, RecentError};
 use ringfort_observe::outcomes::{
-    HTTP_HANDLER_EXPORT, KIND_EXPORT, METHOD_CALLS, OK, VISITOR_REFUSED,
+    HTTP_HANDLER_EXPORT, METHOD_CALLS, OK, SeriesKind, VISITOR_REFUSED,
 };
 use ringfort_proto::access::audit::Via;
 use ringfort_proto::access::rights::{self, Area};
@@ -567,7 +567,7 @@ impl Version {
         let duration = call.queued_at.elapsed();
         let labeled_outcome = outcomes::Outcome::new(
             call.work.activity_label(),
-            (KIND_EXPORT, call.work.export_name()),
+            (SeriesKind::Export, call.work.export_name()),
             result_label,
         );
         self.services.outcomes.add(
@@ -753,7 +753,7 @@ impl Version {
     /// key.
     pub(crate) fn record_repeated_call(&self, export: &str) {
         self.services.outcomes.add(
-            &outcomes::Outcome::new(METHOD_CALLS, (KIND_EXPORT, export), "duplicate"),
+            &outcomes::Outcome::new(METHOD_CALLS, (SeriesKind::Export, export), "duplicate"),
             1,
         );
     }

@@ -25,9 +25,7 @@ use ringfort_diagnostics::history::trends::view::LastingChange;
 use ringfort_http::query::Query;
 use ringfort_hub::view::PendingDecisions;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{
-    APP_CALLS, HTTP_HANDLER_EXPORT, KIND_EXPORT, KIND_SERVER as SERVER_KIND,
-};
+use ringfort_observe::outcomes::{APP_CALLS, HTTP_HANDLER_EXPORT, SeriesKind};
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::app::PACKAGE_BYTES_MAX;
 use ringfort_proto::hub::OfferKind;
@@ -119,7 +117,7 @@ impl AppPage {
         causes.retain(|cause| cause.resources.contains(&Resource::APP));
 
         let metrics = ChartBuilder::new(snapshot, range);
-        let row = |kind: &str, name: &str| {
+        let row = |kind: SeriesKind, name: &str| {
             metrics.traffic_row(name, Some(curves::url(kind, name)), &|series| {
                 series.kind == kind && series.object == name
             })
@@ -127,20 +125,20 @@ impl AppPage {
         let exports = status
             .exports()
             .iter()
-            .map(|export| row(KIND_EXPORT, &export.name))
+            .map(|export| row(SeriesKind::Export, &export.name))
             .collect();
         let servers = status
             .servers
             .iter()
-            .map(|server| row(SERVER_KIND, &server.name))
+            .map(|server| row(SeriesKind::Server, &server.name))
             .collect();
         let lines: [(_, SeriesFilter<'_>); 3] = [
             ("Requests", &|series| series.activity == APP_CALLS),
             ("Methods", &|series| {
-                series.kind == KIND_EXPORT && series.object.contains('.')
+                series.kind == SeriesKind::Export && series.object.contains('.')
             }),
             ("Jobs", &|series| {
-                series.kind == KIND_EXPORT
+                series.kind == SeriesKind::Export
                     && series.object != HTTP_HANDLER_EXPORT
                     && !series.object.contains('.')
             }),

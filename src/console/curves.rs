@@ -14,7 +14,7 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::snapshot::Snapshot;
 use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, duration_text};
-use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, Series, WAITING};
+use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, Series, SeriesKind, WAITING};
 
 const CHART_POINTS: u64 = 90;
 const SPARKLINE_POINTS: u64 = 30;
@@ -79,12 +79,8 @@ impl HtmlSafe for TrafficTable {}
 
 /// The URL of the page with the charts of one resource, such as a bucket, a function that the app
 /// exports, or a server that the app calls.
-pub fn url(kind: &str, object: &str) -> String {
-    format!(
-        "/outcomes?kind={}&object={}",
-        show::escaped(kind),
-        show::escaped(object)
-    )
+pub fn url(kind: SeriesKind, object: &str) -> String {
+    format!("/outcomes?kind={kind}&object={}", show::escaped(object))
 }
 
 impl ChartBuilder {
@@ -191,7 +187,11 @@ impl ChartBuilder {
             ("New", &|series| matches_activity(series, NEW_JOBS)),
             ("Tries", &|series| matches_activity(series, JOB_ATTEMPTS)),
         ];
-        self.with_backlog(self.charts("Jobs", &lines), ("queue", name), "Waiting jobs")
+        self.with_backlog(
+            self.charts("Jobs", &lines),
+            (SeriesKind::Queue, name),
+            "Waiting jobs",
+        )
     }
 
     pub fn sink_charts(&self, name: &str) -> Charts {
@@ -200,7 +200,7 @@ impl ChartBuilder {
         })];
         self.with_backlog(
             self.charts("Deliveries", &lines),
-            ("sink", name),
+            (SeriesKind::Sink, name),
             "Waiting changes",
         )
     }
@@ -210,7 +210,7 @@ impl ChartBuilder {
     fn with_backlog(
         &self,
         mut charts: Charts,
-        (kind, name): (&str, &str),
+        (kind, name): (SeriesKind, &str),
         title: &'static str,
     ) -> Charts {
         let line = |label: &str, class, result: &str| {
@@ -227,7 +227,7 @@ impl ChartBuilder {
             )
         };
         let (ages_s, waiting) = line("Ready", "c1", WAITING);
-        let delayed = (kind == "queue").then(|| line("Delayed", "c2", "delayed").1);
+        let delayed = (kind == SeriesKind::Queue).then(|| line("Delayed", "c2", "delayed").1);
 
         charts.charts.pop();
         charts.charts.push(self.draw(

@@ -15,7 +15,7 @@ use ringfort_diagnostics::history::series::Range;
 use ringfort_diagnostics::history::trends::view::{OutcomesView, SeriesView};
 use ringfort_http::query::Query;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{Measure, Series};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 
 /// Limits the size of the page. Failures are sorted first, so they are on the first page.
 const ROWS_PER_PAGE: usize = 50;
@@ -42,7 +42,10 @@ struct OutcomesPage {
 
 pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -> HandlerResult {
     let query = Query::parse(&uri, &["kind", "object", "range", "skip"])?;
-    let selected_resource = query.text("kind")?.zip(query.text("object")?);
+    let selected_resource = query
+        .text("kind")?
+        .map(SeriesKind::from_name)
+        .zip(query.text("object")?);
     let skip: usize = query.number("skip")?.unwrap_or(0);
     let range = overview::parse_range(&query)?;
 
@@ -57,8 +60,8 @@ pub async fn show(State(node): State<Node>, context: RequestContext, uri: Uri) -
             "Requests",
             &[("All", &Series::is_client_request as SeriesFilter<'_>)],
         ),
-        Some(("queue", name)) => time_series.queue_charts(name),
-        Some(("sink", name)) => time_series.sink_charts(name),
+        Some((SeriesKind::Queue, name)) => time_series.queue_charts(name),
+        Some((SeriesKind::Sink, name)) => time_series.sink_charts(name),
         Some(_) => time_series.charts("Calls", &[("All", &is_selected as SeriesFilter<'_>)]),
     };
 

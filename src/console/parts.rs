@@ -85,7 +85,7 @@ impl Cause<'_> {
         if self.change.resources.contains(&Resource::APP) {
             return Some("/application".to_owned());
         }
-        (!series.object.is_empty()).then(|| curves::url(&series.kind, &series.object))
+        (!series.object.is_empty()).then(|| curves::url(series.kind, &series.object))
     }
 
     fn css_class(&self) -> &'static str {

@@ -16,7 +16,7 @@ use ringfort_base::id::NodeId;
 use ringfort_observe::alarm::Alarm;
 use ringfort_observe::crash::Short;
 use ringfort_observe::outcomes::history::STEP_S;
-use ringfort_observe::outcomes::{KIND_SERVER, Series};
+use ringfort_observe::outcomes::{Series, SeriesKind};
 use ringfort_proto::alarm_code::{Code, Severity};
 use ringfort_runtime::Runtime;
 use ringfort_runtime::cluster::Cluster;
@@ -405,7 +405,7 @@ fn assess_counts(Snapshot { view, traffic, .. }: &Snapshot) -> Assessment {
     // that caught the error. So such a call counts as background work only if its failure has
     // affected other components.
     let is_background_work = worst_change.is_some_and(|change| {
-        !(change.series.kind == KIND_SERVER || change.series.is_sent_by_app())
+        !(change.series.kind == SeriesKind::Server || change.series.is_sent_by_app())
             || !change.effects.is_empty()
     });
     let is_only_misses_or_conflicts = view.changes.iter().all(|change| change.change == "floods");

@@ -27,7 +27,7 @@ use ringfort_runtime::stopping::Stopping;
 use ringfort_runtime::telemetry::Gauge;
 use ringfort_runtime::{Runtime, worker};
 
-use ringfort_observe::outcomes::{Measure, PRESENT, Series};
+use ringfort_observe::outcomes::{Measure, PRESENT, Series, SeriesKind};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::control::Command;
 use ringfort_proto::kv::key::{IndexKey, Key};
@@ -354,7 +354,12 @@ impl Subsystem for Presence {
             let tracked = self.buckets.lock().get(&bucket.id)?.clone();
             let count = tracked.present_ids.lock().as_ref()?.size();
             Some((
-                Series::new("devices", ("bucket", name), PRESENT, Measure::ClusterLevel),
+                Series::new(
+                    "devices",
+                    (SeriesKind::Bucket, name),
+                    PRESENT,
+                    Measure::ClusterLevel,
+                ),
                 count as u64,
             ))
         };

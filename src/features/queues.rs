@@ -31,7 +31,7 @@ use ringfort_base::id::{BucketId, NodeId, OpId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{checksum, rng};
 use ringfort_kv::Keys;
-use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, OK};
+use ringfort_observe::outcomes::{JOB_ATTEMPTS, NEW_JOBS, OK, SeriesKind};
 use ringfort_proto::access::fleet::AccessTarget;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::kv::bucket::Kind;
@@ -489,7 +489,7 @@ impl Queues {
         count: u64,
     ) {
         self.outcomes.add(
-            &Outcome::new(activity, ("queue", &queue.name), result),
+            &Outcome::new(activity, (SeriesKind::Queue, &queue.name), result),
             count,
         );
     }

@@ -21,6 +21,7 @@ use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
 use ringfort_kv::requests::WriteOptions;
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::access::scope::Need;
 use ringfort_proto::control::Bucket;
@@ -310,7 +311,7 @@ impl Registers {
                 self.outcome_metrics.add(
                     &Outcome::new(
                         "granted ids",
-                        ("register", name),
+                        (SeriesKind::Register, name),
                         if is_takeover { "taken_over" } else { "free" },
                     ),
                     1,

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use ringfort_base::id::BucketId;
 use ringfort_base::time::SteadyTime;
 use ringfort_kv::Keys;
-use ringfort_observe::outcomes::{Measure, PRESENT, Series};
+use ringfort_observe::outcomes::{Measure, PRESENT, Series, SeriesKind};
 use ringfort_proto::control::Bucket;
 use ringfort_proto::kv::bucket::Kind;
 use ringfort_proto::kv::object::Object;
@@ -195,7 +195,12 @@ impl Subsystem for Watches {
             let clients = watched.clients.lock();
             let count = clients.audience.client_count() + clients.waiting_requests();
             Some((
-                Series::new("watchers", ("bucket", name), PRESENT, Measure::Level),
+                Series::new(
+                    "watchers",
+                    (SeriesKind::Bucket, name),
+                    PRESENT,
+                    Measure::Level,
+                ),
                 count as u64,
             ))
         };

@@ -1,9 +1,10 @@
 //! Maps each route to its activity: the label, such as "reads" or "uploads", under which the
 //! metrics count the results of its requests.
 
+use ringfort_observe::outcomes::SeriesKind::{Bucket, Document, Queue, Register, Sink, Task};
 use ringfort_observe::outcomes::{
     APP_CALLS, DELETES, JOB_PUTS, JOB_REPORTS, JOB_TAKES, OBJECT_CALLS, OTHER_REQUESTS, READS,
-    SIGN_OFFS, TASK_POLLS, WRITES,
+    SIGN_OFFS, SeriesKind, TASK_POLLS, WRITES,
 };
 use ringfort_proto::access::scope::Need;
 
@@ -15,64 +16,64 @@ pub(super) const DOCUMENT_FETCHES: &str = "fetches";
 
 /// Each row has a method (empty for any), a path prefix, the activity, and the kind of resource
 /// that the third path segment names. The first matching row applies.
-const ACTIVITIES: &[(&str, &str, &str, &str)] = &[
-    ("GET", "/v1/kv/{bucket}/", READS, "bucket"),
-    ("DELETE", "/v1/kv/", DELETES, "bucket"),
-    ("GET", "/v1/kv/", "lists", "bucket"),
-    ("", "/v1/kv/", WRITES, "bucket"),
-    ("", "/v1/batch", "batches", ""),
-    ("", "/v1/changes/", "new streams of changes", "bucket"),
-    ("GET", "/v1/cache/", CACHE_LOOKUPS, "bucket"),
-    ("PUT", "/v1/cache/", "cache fills", "bucket"),
-    ("", "/v1/cache/", "cache drops", "bucket"),
-    ("GET", "/v1/files/{bucket}/", DOWNLOADS, "bucket"),
-    ("GET", "/v1/files/", "lists", "bucket"),
-    ("PUT", "/v1/files/", "uploads", "bucket"),
-    ("", "/v1/files/", DELETES, "bucket"),
-    ("PUT", "/v1/presence/", "renewals of presence", "bucket"),
-    ("DELETE", "/v1/presence/", SIGN_OFFS, "bucket"),
-    ("", "/v1/presence/", "presence lookups", "bucket"),
-    ("POST", "/v1/queue/{queue}/take", JOB_TAKES, "queue"),
-    ("POST", "/v1/queue/{queue}/dead", "orders for jobs", "queue"),
+const ACTIVITIES: &[(&str, &str, &str, SeriesKind)] = &[
+    ("GET", "/v1/kv/{bucket}/", READS, Bucket),
+    ("DELETE", "/v1/kv/", DELETES, Bucket),
+    ("GET", "/v1/kv/", "lists", Bucket),
+    ("", "/v1/kv/", WRITES, Bucket),
+    ("", "/v1/batch", "batches", SeriesKind::None),
+    ("", "/v1/changes/", "new streams of changes", Bucket),
+    ("GET", "/v1/cache/", CACHE_LOOKUPS, Bucket),
+    ("PUT", "/v1/cache/", "cache fills", Bucket),
+    ("", "/v1/cache/", "cache drops", Bucket),
+    ("GET", "/v1/files/{bucket}/", DOWNLOADS, Bucket),
+    ("GET", "/v1/files/", "lists", Bucket),
+    ("PUT", "/v1/files/", "uploads", Bucket),
+    ("", "/v1/files/", DELETES, Bucket),
+    ("PUT", "/v1/presence/", "renewals of presence", Bucket),
+    ("DELETE", "/v1/presence/", SIGN_OFFS, Bucket),
+    ("", "/v1/presence/", "presence lookups", Bucket),
+    ("POST", "/v1/queue/{queue}/take", JOB_TAKES, Queue),
+    ("POST", "/v1/queue/{queue}/dead", "orders for jobs", Queue),
     (
         "POST",
         "/v1/queue/{queue}/waiting",
         "orders for jobs",
-        "queue",
+        Queue,
     ),
+    ("POST", "/v1/queue/{queue}/cancel", "orders for jobs", Queue),
+    ("POST", "/v1/queue/{queue}/", JOB_REPORTS, Queue),
+    ("POST", "/v1/queue/", JOB_PUTS, Queue),
+    ("POST", "/v1/register/", "takes of ids", Register),
+    ("PUT", "/v1/register/", "saves", Register),
+    ("DELETE", "/v1/register/", "releases of ids", Register),
+    ("", "/v1/register/", "lookups", Register),
+    ("GET", "/v1/documents/{name}", DOCUMENT_FETCHES, Document),
+    ("", "/v1/documents/{name}", "changes", Document),
+    ("", "/d/", ROUTED_REQUESTS, Document),
+    ("", "/v1/sinks/{name}/next", "pulls", Sink),
+    ("", "/v1/sinks/{name}/done", "confirmations", Sink),
+    ("", "/v1/tasks/{name}/take", TASK_POLLS, Task),
+    ("", "/v1/tasks/{name}/", "reports on runs", Task),
     (
-        "POST",
-        "/v1/queue/{queue}/cancel",
-        "orders for jobs",
-        "queue",
+        "",
+        "/v1/programs/",
+        "heartbeats of programs",
+        SeriesKind::None,
     ),
-    ("POST", "/v1/queue/{queue}/", JOB_REPORTS, "queue"),
-    ("POST", "/v1/queue/", JOB_PUTS, "queue"),
-    ("POST", "/v1/register/", "takes of ids", "register"),
-    ("PUT", "/v1/register/", "saves", "register"),
-    ("DELETE", "/v1/register/", "releases of ids", "register"),
-    ("", "/v1/register/", "lookups", "register"),
-    ("GET", "/v1/documents/{name}", DOCUMENT_FETCHES, "document"),
-    ("", "/v1/documents/{name}", "changes", "document"),
-    ("", "/d/", ROUTED_REQUESTS, "document"),
-    ("", "/v1/sinks/{name}/next", "pulls", "sink"),
-    ("", "/v1/sinks/{name}/done", "confirmations", "sink"),
-    ("", "/v1/tasks/{name}/take", TASK_POLLS, "task"),
-    ("", "/v1/tasks/{name}/", "reports on runs", "task"),
-    ("", "/v1/programs/", "heartbeats of programs", ""),
-    ("", "/v1/buckets/{name}/import", "imports", "bucket"),
-    ("", "/v1/buckets/{name}/export", "exports", "bucket"),
-    ("", "/v1/app/call", OBJECT_CALLS, ""),
-    ("", "/app/", APP_CALLS, ""),
-    ("", "/v1/", OTHER_REQUESTS, ""),
+    ("", "/v1/buckets/{name}/import", "imports", Bucket),
+    ("", "/v1/buckets/{name}/export", "exports", Bucket),
+    ("", "/v1/app/call", OBJECT_CALLS, SeriesKind::None),
+    ("", "/app/", APP_CALLS, SeriesKind::None),
+    ("", "/v1/", OTHER_REQUESTS, SeriesKind::None),
 ];
 
 /// The labels under which a route's requests are counted.
 #[derive(Debug, Clone, Copy)]
 pub struct Activity {
     pub(super) name: &'static str,
-    /// The kind of resource that the path names, such as "bucket". Empty if it names none.
-    pub(super) resource_kind: &'static str,
+    /// The kind of resource that the path names.
+    pub(super) resource_kind: SeriesKind,
     /// The byte offset of the resource's name in a request path.
     pub(super) resource_name_offset: Option<usize>,
     /// Whether the path ends with a key or an id.
@@ -105,7 +106,7 @@ impl Activity {
             .iter()
             .find(|(row_method, prefix, ..)| is_for_data && is_match(row_method, prefix))?;
 
-        let resource_name_offset = if resource_kind.is_empty() || name == ROUTED_REQUESTS {
+        let resource_name_offset = if resource_kind == SeriesKind::None || name == ROUTED_REQUESTS {
             None
         } else {
             path.find('{')

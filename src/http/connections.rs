@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_runtime::connections::ConnectionLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
@@ -134,7 +135,7 @@ impl ConnectionTable {
             metrics.add(
                 &Outcome {
                     detail,
-                    ..Outcome::new(activity, ("", ""), result)
+                    ..Outcome::new(activity, (SeriesKind::None, ""), result)
                 },
                 1,
             );

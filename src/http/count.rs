@@ -30,7 +30,7 @@ use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
     APP_CALLS, CLIENT_DISCONNECTED, EMPTY, NOTHING_NEW, OBJECT_CALLS, OK, READS, Series,
-    TASK_POLLS, VISITOR_REFUSED,
+    SeriesKind, TASK_POLLS, VISITOR_REFUSED,
 };
 use ringfort_observe::refusals::TokenState;
 use ringfort_proto::documents::routes;
@@ -179,7 +179,7 @@ pub(super) fn record_unrouted(node: &Node, request: &Request, code: &'static str
             &Outcome {
                 token: &caller.name,
                 detail,
-                ..Outcome::new("requests", ("", ""), code)
+                ..Outcome::new("requests", (SeriesKind::None, ""), code)
             },
             1,
         );
@@ -192,12 +192,20 @@ fn without_unknown_resource<'t>(node: &Node, outcome: &Outcome<'t>) -> Outcome<'
     let state = node.control.state();
     let name = outcome.object;
     let exists = match outcome.kind {
-        "document" => {
+        SeriesKind::Document => {
             state.sections.documents.all.contains_key(name) || name == routes::DOCUMENT_NAME
         }
-        "sink" => state.sections.sinks.by_name.contains_key(name),
-        "task" => state.tasks.by_name.contains_key(name),
-        _ => state.buckets.contains_key(name),
+        SeriesKind::Sink => state.sections.sinks.by_name.contains_key(name),
+        SeriesKind::Task => state.tasks.by_name.contains_key(name),
+        SeriesKind::Bucket | SeriesKind::Queue | SeriesKind::Register => {
+            state.buckets.contains_key(name)
+        }
+        // No request names such a component.
+        SeriesKind::None
+        | SeriesKind::Export
+        | SeriesKind::Server
+        | SeriesKind::Source
+        | SeriesKind::Unknown => false,
     };
     Outcome {
         object: if exists { name } else { "" },
@@ -358,9 +366,10 @@ impl<'r> RequestTracker<'r> {
             if status == StatusCode::UNAUTHORIZED
                 && matches!(token_state, TokenState::None | TokenState::Unknown)
             {
-                return node
-                    .request_outcomes
-                    .add(&Outcome::new("requests", ("", ""), "no_token"), 1);
+                return node.request_outcomes.add(
+                    &Outcome::new("requests", (SeriesKind::None, ""), "no_token"),
+                    1,
+                );
             }
             outcome.token = token_name.as_deref().unwrap_or_default();
         }
@@ -437,7 +446,7 @@ impl<'r> RequestTracker<'r> {
     /// plain reads.
     fn label_long_poll(&self, outcome: &mut Outcome<'_>) {
         if self.is_long_poll && [READS, DOWNLOADS, DOCUMENT_FETCHES].contains(&outcome.activity) {
-            outcome.activity = if outcome.kind == "document" {
+            outcome.activity = if outcome.kind == SeriesKind::Document {
                 "waits for a version"
             } else {
                 "waits for a change"

@@ -23,6 +23,7 @@ use ringfort_apps::pages::{Pages, Target};
 use ringfort_features::fleets;
 use ringfort_node::Node;
 use ringfort_observe::outcomes::APP_CALLS;
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::resource::{USERS_LABEL, VISITORS_LABEL};
 use ringfort_runtime::caller::Caller;
 use ringfort_runtime::outcomes::Outcome;
@@ -87,7 +88,7 @@ fn count_refusal(node: &Node, request: &Request, problem: &Problem) {
         node.request_outcomes.add(
             &Outcome {
                 token: caller_label,
-                ..Outcome::new(APP_CALLS, ("", ""), problem.code)
+                ..Outcome::new(APP_CALLS, (SeriesKind::None, ""), problem.code)
             },
             1,
         );

@@ -8,6 +8,7 @@ pub mod causes;
 pub mod dependencies;
 pub mod faults;
 pub mod history;
+mod kind;
 mod shift;
 #[cfg(test)]
 mod tests;
@@ -17,7 +18,8 @@ pub mod trends;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use ringfort_proto::resource::{CallerName, Resource, ResourceKind, VISITORS_LABEL};
+pub use kind::SeriesKind;
+use ringfort_proto::resource::{CallerName, Resource, VISITORS_LABEL};
 
 // The values of `Series::activity` that the analysis treats specially. They are stored in histories
 // and matched by external programs, so they must not change.
@@ -39,13 +41,8 @@ pub const METHOD_CALLS: &str = "method calls";
 /// Requests with which external programs poll for the next run of a scheduled task.
 pub const TASK_POLLS: &str = "requests for a run";
 
-/// The `kind` of a series about an export: a function of the app (the user's code that the cluster
-/// runs) that the cluster can call.
-pub const KIND_EXPORT: &str = "export";
 /// The name of the export that handles HTTP requests to the app.
 pub const HTTP_HANDLER_EXPORT: &str = "fetch";
-/// The `kind` of a series about an external server that the app calls.
-pub const KIND_SERVER: &str = "server";
 
 pub const OK: &str = "ok";
 /// The `result` of a list or a query that returned no rows.
@@ -90,7 +87,8 @@ pub struct Series {
     /// What is counted, such as `reads` or `devices`.
     pub activity: String,
     /// The kind of `object`, such as `bucket` or `sink`.
-    pub kind: String,
+    #[schemars(with = "String")]
+    pub kind: SeriesKind,
     /// The name of the bucket, sink or other component that the activity concerns.
     pub object: String,
     /// The caller: a token's name, `fleet:NAME`, `app:NAME`, `web:users` or `web:visitors`.
@@ -124,11 +122,11 @@ enum ResultCategory {
 impl Series {
     pub fn new(
         activity: &str,
-        (kind, object): (&str, &str),
+        (kind, object): (SeriesKind, &str),
         result: &str,
         measure: Measure,
     ) -> Self {
-        let [activity, kind, object, result] = [activity, kind, object, result].map(str::to_owned);
+        let [activity, object, result] = [activity, object, result].map(str::to_owned);
         Self {
             activity,
             kind,
@@ -142,7 +140,12 @@ impl Series {
     /// The catch-all series for outcomes that get no series of their own because the history
     /// already holds the maximum number of series.
     pub fn overflow() -> Self {
-        Self::new("other outcomes", ("", ""), "uncounted", Measure::Count)
+        Self::new(
+            "other outcomes",
+            (SeriesKind::None, ""),
+            "uncounted",
+            Measure::Count,
+        )
     }
 
     /// The category of the result, and a verb phrase that describes the result. An error code has
@@ -153,10 +156,12 @@ impl Series {
             // means nothing.
             OK if self.activity == OTHER_REQUESTS => (ResultCategory::Ignored, "succeed"),
             // The `APP_CALLS` series count the same requests, and also name the caller.
-            OK if self.kind == KIND_EXPORT && self.object == HTTP_HANDLER_EXPORT => {
+            OK if self.kind == SeriesKind::Export && self.object == HTTP_HANDLER_EXPORT => {
                 (ResultCategory::Ignored, "succeed")
             }
-            NOTHING_NEW if self.kind == "task" => (ResultCategory::Ignored, "find nothing new"),
+            NOTHING_NEW if self.kind == SeriesKind::Task => {
+                (ResultCategory::Ignored, "find nothing new")
+            }
             OK if self.activity == SIGN_OFFS => (ResultCategory::Load, "succeed"),
             OK => (ResultCategory::Served, "succeed"),
             "not_modified" => (ResultCategory::Served, "send a current ETag (304)"),
@@ -211,9 +216,10 @@ impl Series {
     /// The resources that the series is about. The caller comes last.
     pub fn resources(&self) -> Vec<Resource> {
         let app =
-            (self.activity == APP_CALLS || self.kind == KIND_EXPORT || self.kind == KIND_SERVER)
-                .then_some(Resource::APP);
-        let object = ResourceKind::parse(&self.kind)
+            (self.activity == APP_CALLS || self.kind.belongs_to_app()).then_some(Resource::APP);
+        let object = self
+            .kind
+            .resource_kind()
             .map(|kind| kind.named(&self.object))
             .filter(|object| !object.name.is_empty() || *object == Resource::SITE);
         let caller = (!self.token.is_empty()).then(|| CallerName(&self.token).resource());
@@ -226,7 +232,7 @@ impl Series {
         match self.activity.as_str() {
             APP_CALLS => Some(Resource::APP),
             OBJECT_CALLS => Some(Resource::OBJECTS),
-            _ => Some(ResourceKind::parse(&self.kind)?.named(&self.object)),
+            _ => Some(self.kind.resource_kind()?.named(&self.object)),
         }
     }
 
@@ -250,7 +256,7 @@ impl Series {
             JOB_TAKES | JOB_REPORTS | JOB_ATTEMPTS | "starts of jobs" | "job runs" => 3,
             "pulls" | "deliveries" | "sink deliveries" => 3,
             _ if self.is_client_request() || self.measure != Measure::Count => 0,
-            _ if self.kind == KIND_EXPORT || self.activity == OBJECT_CALLS => 1,
+            _ if self.kind == SeriesKind::Export || self.activity == OBJECT_CALLS => 1,
             NEW_JOBS => 2,
             _ => 4,
         }
@@ -271,10 +277,10 @@ impl Series {
             "failed" => true,
             // An import source may routinely reject some rows of each file, so only the rejections
             // of a sink count.
-            "rejected" => self.kind == "sink",
+            "rejected" => self.kind == SeriesKind::Sink,
             "status" if self.detail.starts_with('5') => true,
             "status" => {
-                self.kind == KIND_SERVER
+                self.kind == SeriesKind::Server
                     && ["401", "403", "407", "408", "429"].contains(&self.detail.as_str())
             }
             CLIENT_DISCONNECTED => {
@@ -347,11 +353,13 @@ impl Series {
     }
 
     pub fn lowercase_subject(&self) -> String {
-        let object = match (self.kind.as_str(), self.object.as_str()) {
-            ("", _) => String::new(),
+        let object = match (self.kind, self.object.as_str()) {
+            (SeriesKind::None, _) => String::new(),
             (kind, "") => format!(" of a {kind} that does not exist"),
-            (kind @ ("bucket" | "queue" | "register"), name) => format!(" in {kind} `{name}`"),
-            (KIND_SERVER, name) => format!(" to server `{name}`"),
+            (kind @ (SeriesKind::Bucket | SeriesKind::Queue | SeriesKind::Register), name) => {
+                format!(" in {kind} `{name}`")
+            }
+            (SeriesKind::Server, name) => format!(" to server `{name}`"),
             (kind, name) => format!(" of {kind} `{name}`"),
         };
         let caller = if self.token.is_empty() {

@@ -13,15 +13,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use extremes::RequestExtremes;
 use ringfort_base::rng;
 use ringfort_observe::outcomes::history::SERIES_MAX;
-use ringfort_observe::outcomes::{Measure, Series};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 
 /// One event to count: the labels of its [`Series`] in borrowed form, and its duration.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome<'t> {
     /// What is counted, such as `reads`.
     pub activity: &'static str,
-    /// The kind of `object`, such as `bucket`.
-    pub kind: &'static str,
+    /// The kind of `object`.
+    pub kind: SeriesKind,
     /// The name of the bucket or other resource.
     pub object: &'t str,
     /// The name of the caller's token.
@@ -56,7 +56,7 @@ pub struct Outcomes {
 impl<'t> Outcome<'t> {
     pub fn new(
         activity: &'static str,
-        (kind, object): (&'static str, &'t str),
+        (kind, object): (SeriesKind, &'t str),
         result: &'static str,
     ) -> Self {
         Self {

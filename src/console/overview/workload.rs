@@ -7,8 +7,8 @@ use crate::curves::{
 };
 use ringfort_node::Node;
 use ringfort_observe::outcomes::{
-    APP_CALLS, DELETES, HTTP_HANDLER_EXPORT, KIND_EXPORT, KIND_SERVER, METHOD_CALLS, OBJECT_CALLS,
-    READS, Series, WAITING, WRITES,
+    APP_CALLS, DELETES, HTTP_HANDLER_EXPORT, METHOD_CALLS, OBJECT_CALLS, READS, Series, SeriesKind,
+    WAITING, WRITES,
 };
 
 const MINUTE_S: u64 = 60;
@@ -36,7 +36,7 @@ fn kind_of_request(series: &Series) -> Option<&'static str> {
         .is_client_request()
         .then(|| match series.activity.as_str() {
             APP_CALLS | OBJECT_CALLS => "App",
-            _ if series.kind == "queue" => "Jobs",
+            _ if series.kind == SeriesKind::Queue => "Jobs",
             READS | "lists" | "queries" | "downloads" | "fetches" => "Reads",
             WRITES | DELETES | "uploads" => "Writes",
             _ => "Other",
@@ -45,7 +45,7 @@ fn kind_of_request(series: &Series) -> Option<&'static str> {
 
 /// Whether a series counts the app's runs of jobs, timers, tasks or sinks.
 fn is_background_run(series: &Series) -> bool {
-    series.kind == KIND_EXPORT
+    series.kind == SeriesKind::Export
         && series.object != HTTP_HANDLER_EXPORT
         && series.activity != METHOD_CALLS
 }
@@ -74,10 +74,8 @@ impl Workload {
             "sink deliveries",
             "outgoing calls",
         ] {
-            let matches_series = |series: &Series| {
-                [KIND_EXPORT, KIND_SERVER].contains(&series.kind.as_str())
-                    && series.activity == activity
-            };
+            let matches_series =
+                |series: &Series| series.kind.belongs_to_app() && series.activity == activity;
             rows.push(time_series.traffic_row(
                 &format!("The app: {activity}"),
                 None,
@@ -105,7 +103,7 @@ impl Workload {
                 )
             });
 
-        let format_gauge = |kind: &str, result: &str| {
+        let format_gauge = |kind: SeriesKind, result: &str| {
             let count =
                 time_series.latest_gauge(&|series| series.kind == kind && series.result == result);
             count.map_or_else(|| NONE.to_owned(), |count| Unit::Count.format_value(count))
@@ -118,9 +116,9 @@ impl Workload {
             ),
             uncounted_machines: time_series.unanswered_machines().join(", "),
             app,
-            waiting_jobs: format_gauge("queue", WAITING),
-            delayed_jobs: format_gauge("queue", "delayed"),
-            waiting_changes: format_gauge("sink", WAITING),
+            waiting_jobs: format_gauge(SeriesKind::Queue, WAITING),
+            delayed_jobs: format_gauge(SeriesKind::Queue, "delayed"),
+            waiting_changes: format_gauge(SeriesKind::Sink, WAITING),
             backlog: time_series.gauge_sparkline(&|series| series.result == WAITING),
             traffic_by_kind: TrafficTable {
                 id: "operations",

@@ -21,7 +21,7 @@ use crate::timeline::Timeline;
 use ringfort_base::sort;
 use ringfort_base::time::{self, SteadyTime};
 use ringfort_observe::outcomes::history::{HISTORY_PARTS, History, STEP_S};
-use ringfort_observe::outcomes::{Measure, Series};
+use ringfort_observe::outcomes::{Measure, Series, SeriesKind};
 use ringfort_proto::diagnostics::diagnosis::DiagnosisQuery;
 use ringfort_runtime::Runtime;
 use ringfort_runtime::admission::Permits;
@@ -244,7 +244,12 @@ impl Worker<StepCounter> for Trends {
                 .flat_map(|subsystem| subsystem.levels()),
         );
         samples.push((
-            Series::new("connections", ("", ""), "open", Measure::Level),
+            Series::new(
+                "connections",
+                (SeriesKind::None, ""),
+                "open",
+                Measure::Level,
+            ),
             self.permits.active_connections() as u64,
         ));
         self.history.lock().add(step, samples);

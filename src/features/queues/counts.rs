@@ -20,6 +20,7 @@ use ringfort_base::id::{NodeId, PartitionId};
 use ringfort_base::limits::OPERATION_BUDGET;
 use ringfort_base::{tick, time};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_observe::outcomes::dependencies::Dependencies;
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::alarm_code::Code;
@@ -391,7 +392,12 @@ impl Subsystem for Queues {
         let series_of_queue = |(name, counts): (&String, &JobCounts)| {
             [(WAITING, counts.ready), ("delayed", counts.delayed)].map(|(result, count)| {
                 (
-                    Series::new("jobs", ("queue", name), result, Measure::ClusterLevel),
+                    Series::new(
+                        "jobs",
+                        (SeriesKind::Queue, name),
+                        result,
+                        Measure::ClusterLevel,
+                    ),
                     count,
                 )
             })

@@ -13,6 +13,7 @@ use super::{SinkService, feeds_of, user_sinks};
 use ringfort_base::id::NodeId;
 use ringfort_base::time::{self, WallTime};
 use ringfort_observe::alarm::{Finding, Subject};
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_observe::outcomes::{Measure, Series, WAITING};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::change_log::entry::HOUR_MS;
@@ -254,7 +255,12 @@ impl Subsystem for SinkService {
     fn levels(&self) -> Vec<(Series, u64)> {
         let waiting_level = |backlog: &SinkBacklog| {
             (
-                Series::new("changes", ("sink", &backlog.sink), WAITING, Measure::Level),
+                Series::new(
+                    "changes",
+                    (SeriesKind::Sink, &backlog.sink),
+                    WAITING,
+                    Measure::Level,
+                ),
                 backlog.waiting,
             )
         };

@@ -15,6 +15,7 @@ use ringfort_base::id::{BucketId, NodeId, PartitionId};
 use ringfort_base::sort;
 use ringfort_base::time::{self, SteadyTime, WallTime};
 use ringfort_observe::outcomes::OK;
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::change_log::backlog::FeedEntry;
 use ringfort_proto::change_log::change::LoggedChange;
 use ringfort_proto::change_log::entry::EntryId;
@@ -558,7 +559,7 @@ impl SinkService {
                 self.outcome_metrics.add(
                     &outcomes::Outcome::new(
                         "deliveries",
-                        ("sink", name),
+                        (SeriesKind::Sink, name),
                         rejection.map_or(OK, |_| "rejected"),
                     ),
                     1,

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::future::Either;
 use hyper::{Method, header};
 use ring::hmac;
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::app::export_name_of;
 use serde_json::value::RawValue;
 use tokio::task::JoinHandle;
@@ -456,7 +457,11 @@ impl Sender {
         ) {
             self.service.failed_requests.fetch_add(1, Ordering::Relaxed);
             self.service.outcome_metrics.add(
-                &outcomes::Outcome::new("deliveries", ("sink", &self.sink_name), "failed"),
+                &outcomes::Outcome::new(
+                    "deliveries",
+                    (SeriesKind::Sink, &self.sink_name),
+                    "failed",
+                ),
                 1,
             );
             let error = match suspect {

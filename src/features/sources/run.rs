@@ -15,6 +15,7 @@ use ringfort_base::limits::{TASK_POLL_INTERVAL, TASK_RETRY_AFTER_MAX};
 use ringfort_base::{compressed, time};
 use ringfort_control::consensus::Consensus as _;
 use ringfort_kv::row_write::ExistingValuePolicy;
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_proto::control::{Bucket, Command};
 use ringfort_proto::kv::key::Key;
 use ringfort_proto::level::Level;
@@ -233,7 +234,7 @@ impl Sources {
             ("rejected", counts.rejected),
         ] {
             self.outcome_metrics.add(
-                &outcomes::Outcome::new("rows", ("source", name), result),
+                &outcomes::Outcome::new("rows", (SeriesKind::Source, name), result),
                 count,
             );
         }

@@ -10,7 +10,7 @@ use http_body_util::BodyExt;
 use super::record_outcome;
 use crate::activity::DOWNLOADS;
 use ringfort_node::Node;
-use ringfort_observe::outcomes::{OK, Series};
+use ringfort_observe::outcomes::{OK, Series, SeriesKind};
 use ringfort_runtime::outcomes::Outcome;
 
 pub(super) struct DownloadTracker {
@@ -61,7 +61,7 @@ impl Drop for DownloadTracker {
         } else {
             "unfinished"
         };
-        let outcome = Outcome::new(DOWNLOADS, ("bucket", &self.series.object), result);
+        let outcome = Outcome::new(DOWNLOADS, (SeriesKind::Bucket, &self.series.object), result);
         record_outcome(
             &self.node,
             &Outcome {

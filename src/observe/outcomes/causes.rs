@@ -16,7 +16,7 @@ use super::faults::{self, FAILS, Faults, SLOWED};
 use super::history::STEP_S;
 use super::traffic::Traffic;
 use super::trends::{self, Trend};
-use super::{HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_TAKES, KIND_SERVER, ResultCategory};
+use super::{HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_TAKES, ResultCategory, SeriesKind};
 use ringfort_base::sort;
 use ringfort_proto::resource::{Resource, ResourceKind};
 
@@ -335,7 +335,7 @@ impl SymptomGroup {
         let mut suspects = BTreeSet::from_iter(self.lead.resources.iter().cloned());
         let is_setup_error = series.result == "server_unavailable"
             || ["401", "403", "407"].contains(&series.detail.as_str());
-        if series.kind == KIND_SERVER && is_setup_error {
+        if series.kind == SeriesKind::Server && is_setup_error {
             // The app's code sees neither the server's address nor its secret, so the app cannot be
             // at fault.
             suspects.remove(&Resource::APP);
@@ -349,8 +349,8 @@ impl SymptomGroup {
         }
 
         let cannot_connect = series.result == "server_unavailable"
-            || (series.kind == KIND_SERVER && series.detail == "407");
-        if cannot_connect || (series.kind == "sink" && series.result == "failed") {
+            || (series.kind == SeriesKind::Server && series.detail == "407");
+        if cannot_connect || (series.kind == SeriesKind::Sink && series.result == "failed") {
             suspects.insert(Resource::CALL_SETTINGS);
         }
 
@@ -371,7 +371,7 @@ impl SymptomGroup {
         // If a server rejects the content of a worker's request, that content may come from the
         // export that put the job. So suspect the configuration documents that this export reads.
         if let Some(server) = series.component()
-            && series.kind == KIND_SERVER
+            && series.kind == SeriesKind::Server
             && ["400", "422"].contains(&series.detail.as_str())
         {
             let queues = dependencies
@@ -388,15 +388,15 @@ impl SymptomGroup {
 
         // The series of a removed bucket has no name, so suspect every bucket that the affected
         // components use.
-        if series.is_sent_by_app() && series.kind != KIND_SERVER && series.object.is_empty() {
+        if series.is_sent_by_app() && series.kind != SeriesKind::Server && series.object.is_empty()
+        {
             let users = self
                 .effects
                 .iter()
                 .filter_map(|effect| effect.series.component());
             let used = users.flat_map(|user| dependencies.reachable_from(&user));
-            suspects.extend(
-                used.filter(|resource| ResourceKind::parse(&series.kind) == Some(resource.kind)),
-            );
+            suspects
+                .extend(used.filter(|resource| series.kind.resource_kind() == Some(resource.kind)));
         }
 
         // If only rates have changed, the origin may be a related trend instead of the lead, so
@@ -413,7 +413,9 @@ impl SymptomGroup {
 
     fn is_related_to(&self, other: &Self, dependencies: &Dependencies) -> bool {
         let (own_series, other_series) = (&self.lead.series, &other.lead.series);
-        if other.lead.change == FAILS || (other.is_fault() && other_series.kind == KIND_SERVER) {
+        if other.lead.change == FAILS
+            || (other.is_fault() && other_series.kind == SeriesKind::Server)
+        {
             // Keep two failures in separate groups, unless they are the same error for the same
             // caller, or began together in the same component.
             let is_same_refusal = own_series.is_error_code()

@@ -8,8 +8,8 @@ use super::shift::DAY_S;
 use super::traffic::{Period, Traffic, duration_text};
 use super::trends::Trend;
 use super::{
-    APP_CALLS, JOB_ATTEMPTS, JOB_PUTS, KIND_EXPORT, KIND_SERVER, Measure, NO_ADDRESS, OBJECT_CALLS,
-    OK, READS, ResultCategory, Series, WRITES,
+    APP_CALLS, JOB_ATTEMPTS, JOB_PUTS, Measure, NO_ADDRESS, OBJECT_CALLS, OK, READS,
+    ResultCategory, Series, SeriesKind, WRITES,
 };
 
 // The values of `Trend::change` for the two kinds of fault.
@@ -83,7 +83,7 @@ pub fn find(traffic: &Traffic) -> Faults {
             .certain
             .extend(find_failure(traffic, siblings, &Series::is_failure));
 
-        if first_sibling.is_sent_by_app() || first_sibling.kind == KIND_SERVER {
+        if first_sibling.is_sent_by_app() || first_sibling.kind == SeriesKind::Server {
             let is_routine_failure = |series: &Series| {
                 !series.is_failure()
                     && matches!(
@@ -98,7 +98,7 @@ pub fn find(traffic: &Traffic) -> Faults {
 
         // The duration of other requests depends on their size or includes a wait, so it is not
         // checked.
-        let is_timed = [KIND_EXPORT, KIND_SERVER].contains(&first_sibling.kind.as_str())
+        let is_timed = first_sibling.kind.belongs_to_app()
             || first_sibling.is_sent_by_app()
             || [APP_CALLS, OBJECT_CALLS, READS, WRITES, JOB_PUTS]
                 .contains(&first_sibling.activity.as_str());

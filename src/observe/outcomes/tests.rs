@@ -3,7 +3,7 @@
 use super::dependencies::Dependencies;
 use super::history::{HISTORY_PARTS, History, MergedHistory, SERIES_MAX};
 use super::traffic::Traffic;
-use super::{Measure, OK, PRESENT, Series, WAITING, causes, trends};
+use super::{Measure, OK, PRESENT, Series, SeriesKind, WAITING, causes, trends};
 use ringfort_base::codec;
 use ringfort_test_deps::rounds;
 
@@ -15,12 +15,17 @@ const DAY: u64 = 24 * HOUR;
 fn reads(result: &str) -> Series {
     Series {
         token: "fleet:m".to_owned(),
-        ..Series::new("reads", ("bucket", "b"), result, Measure::Count)
+        ..Series::new("reads", (SeriesKind::Bucket, "b"), result, Measure::Count)
     }
 }
 
 fn devices() -> Series {
-    Series::new("devices", ("bucket", "b"), PRESENT, Measure::ClusterLevel)
+    Series::new(
+        "devices",
+        (SeriesKind::Bucket, "b"),
+        PRESENT,
+        Measure::ClusterLevel,
+    )
 }
 
 /// A deterministic pseudo-random number below `bound`.
@@ -179,7 +184,12 @@ fn a_new_token_a_cache_and_the_end_of_a_long_outage_are_not_reported() {
 
 #[test]
 fn a_growing_backlog_is_reported() {
-    let jobs = Series::new("jobs", ("queue", "q"), WAITING, Measure::ClusterLevel);
+    let jobs = Series::new(
+        "jobs",
+        (SeriesKind::Queue, "q"),
+        WAITING,
+        Measure::ClusterLevel,
+    );
     let texts = simulated_trends(24, |step| vec![(jobs.clone(), step.saturating_sub(9) * 10)]);
     assert_eq!(texts, ["Jobs in queue `q` that wait rose from 0 to 140."]);
 }

@@ -8,9 +8,10 @@ use super::{Finding, parse_at};
 use crate::bundle::documents::{Documents, document_items, items, number, text};
 use crate::history::trends::view::Impact;
 use ringfort_base::{time, units};
+use ringfort_observe::outcomes::SeriesKind;
 use ringfort_observe::outcomes::dependencies::RecentError;
 use ringfort_observe::outcomes::faults::{FAILS, SLOWED};
-use ringfort_observe::outcomes::{KIND_EXPORT, KIND_SERVER, Series, WAITING};
+use ringfort_observe::outcomes::{Series, WAITING};
 use ringfort_proto::alarm_code::Code;
 use ringfort_proto::resource::{CallerName, Resource, ResourceKind};
 
@@ -310,7 +311,7 @@ impl LastingChange {
         let Some(code) = alarm.code else {
             return false;
         };
-        if self.series.kind == KIND_SERVER {
+        if self.series.kind == SeriesKind::Server {
             return false;
         }
 
@@ -350,7 +351,8 @@ impl LastingChange {
             code,
             Code::SinkBehind | Code::SinkParked | Code::SiteFailing | Code::SourceFailed
         ) {
-            return alarm_names_component && matches!(self.series.kind.as_str(), "sink" | "source");
+            return alarm_names_component
+                && matches!(self.series.kind, SeriesKind::Sink | SeriesKind::Source);
         }
         if code == Code::QueueUnattended {
             return alarm_names_component && (result == WAITING || result == "group_full");
@@ -408,9 +410,8 @@ impl LastingChange {
                 .resources
                 .iter()
                 .all(|resource| resource.kind != ResourceKind::Bucket);
-            let is_underlying_cause = [KIND_EXPORT, KIND_SERVER]
-                .contains(&self.series.kind.as_str())
-                || !self.finding.consequences.is_empty();
+            let is_underlying_cause =
+                self.series.kind.belongs_to_app() || !self.finding.consequences.is_empty();
             return is_underlying_cause
                 && (affects_all_of_kind(ResourceKind::Bucket)
                     || (concerns_app
@@ -501,7 +502,9 @@ fn known_resources(value: &Value, pointer: &str) -> Vec<Resource> {
 
 fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resource> {
     let fills_bucket = |source: &&Value| {
-        series.is_miss() && series.kind == "bucket" && text(source, "/bucket") == series.object
+        series.is_miss()
+            && series.kind == SeriesKind::Bucket
+            && text(source, "/bucket") == series.object
     };
     let sources = document_items(documents, "sources", "/sources")
         .iter()
@@ -514,7 +517,7 @@ fn sources_of_missing_keys(documents: &Documents, series: &Series) -> Vec<Resour
 /// Returns a line of evidence if an external server refuses calls with 401 or 403, and no secret
 /// (credential) is configured for it.
 fn describe_missing_secret(documents: &Documents, change: &Value) -> Option<String> {
-    let is_refused = text(change, "/kind") == KIND_SERVER
+    let is_refused = text(change, "/kind") == SeriesKind::Server.name()
         && ["401", "403"].contains(&text(change, "/detail").as_str());
     let lacks_secret = |server: &Value| {
         server.get("name") == change.get("object") && text(server, "/has_secret") == "false"

@@ -5,8 +5,8 @@ use super::view::SeriesView;
 use ringfort_observe::outcomes::faults::SLOWED;
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    CLIENT_DISCONNECTED, EMPTY, JOB_PUTS, JOB_TAKES, KIND_EXPORT, KIND_SERVER, NEW_JOBS,
-    NO_ADDRESS, NOTHING_NEW, OK, Series, WAITING,
+    CLIENT_DISCONNECTED, EMPTY, JOB_PUTS, JOB_TAKES, NEW_JOBS, NO_ADDRESS, NOTHING_NEW, OK, Series,
+    SeriesKind, WAITING,
 };
 
 /// Returns what to check first for a trend, or an empty string if there is no advice.
@@ -19,19 +19,23 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
     };
 
     match series.result.as_str() {
-        _ if series.kind == KIND_SERVER => for_server(trend),
+        _ if series.kind == SeriesKind::Server => for_server(trend),
         _ if series.is_outage() => "Check which machines are down, cut off or overloaded.",
         _ if trend.change == SLOWED => {
             "Check the load of the machines, and whether each call now handles more data."
         }
-        "duplicate" if series.kind == KIND_EXPORT => {
+        "duplicate" if series.kind == SeriesKind::Export => {
             "These calls repeat an earlier `once` key, so they get its stored result and the method does not run. \
              Check where the keys come from."
         }
-        "failed" if series.kind == KIND_EXPORT => {
+        "failed" if series.kind == SeriesKind::Export => {
             "Start from its error. The app's log at the site has the full text."
         }
-        _ if series.kind == KIND_EXPORT || (series.is_sent_by_app() && series.result == OK) => "",
+        _ if series.kind == SeriesKind::Export
+            || (series.is_sent_by_app() && series.result == OK) =>
+        {
+            ""
+        }
         "status" => {
             "The app sends this status itself. Check what those clients send, and the app's log."
         }
@@ -47,7 +51,7 @@ pub(super) fn for_trend(trend: &Trend, all_series: &[SeriesView]) -> &'static st
             "Compare the timeouts of the client and of any proxy with the time that the request needs."
         }
         "no_room" => "Raise the limit that it names, or spread the clients over more machines.",
-        "failed" | WAITING if series.kind == "sink" => "Check the sink's receiver.",
+        "failed" | WAITING if series.kind == SeriesKind::Sink => "Check the sink's receiver.",
         "failed" | "repeated" if all_series.iter().any(has_reported_failures) => {
             "The workers take these jobs, and report the failures themselves. Their errors are stored with the jobs: \
              read them on the queue's page at the site."
@@ -115,18 +119,18 @@ fn for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
                 && other != series
         });
 
-    match series.kind.as_str() {
-        "source" => "Check whether the file is still renewed.",
-        "sink" if series.token.is_empty() => {
+    match series.kind {
+        SeriesKind::Source => "Check whether the file is still renewed.",
+        SeriesKind::Sink if series.token.is_empty() => {
             "Check whether the sink's buckets are still written, and that it is not paused."
         }
-        "queue" if series.activity == NEW_JOBS => {
+        SeriesKind::Queue if series.activity == NEW_JOBS => {
             "Check the programs and exports that put jobs into this queue."
         }
-        "queue" if has_other_worker => {
+        SeriesKind::Queue if has_other_worker => {
             "Workers with another token take jobs of this queue too. Check whether they are meant to."
         }
-        "queue" if series.activity != JOB_PUTS && has_empty_polls(trend, all_series) => {
+        SeriesKind::Queue if series.activity != JOB_PUTS && has_empty_polls(trend, all_series) => {
             "The workers still ask, and get no job. Check whether jobs are still put, and into the groups that the \
              workers ask for."
         }
@@ -136,7 +140,16 @@ fn for_decline(trend: &Trend, all_series: &[SeriesView]) -> &'static str {
         {
             "Clients with that token still send other requests. Check what has changed in them."
         }
-        _ => "Check whether those clients run, and reach the cluster.",
+        SeriesKind::None
+        | SeriesKind::Bucket
+        | SeriesKind::Document
+        | SeriesKind::Export
+        | SeriesKind::Queue
+        | SeriesKind::Register
+        | SeriesKind::Server
+        | SeriesKind::Sink
+        | SeriesKind::Task
+        | SeriesKind::Unknown => "Check whether those clients run, and reach the cluster.",
     }
 }
 

@@ -18,8 +18,8 @@ use ringfort_observe::outcomes::history::STEP_S;
 use ringfort_observe::outcomes::traffic::{Period, Traffic};
 use ringfort_observe::outcomes::trends::Trend;
 use ringfort_observe::outcomes::{
-    DELETES, HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_REPORTS, JOB_TAKES, KIND_EXPORT,
-    KIND_SERVER, Measure, NEW_JOBS, OK, Series, WAITING, WRITES,
+    DELETES, HTTP_HANDLER_EXPORT, JOB_ATTEMPTS, JOB_PUTS, JOB_REPORTS, JOB_TAKES, Measure,
+    NEW_JOBS, OK, Series, SeriesKind, WAITING, WRITES,
 };
 use ringfort_proto::access::audit::record::AuditAction;
 use ringfort_proto::alarm_code::Code;
@@ -167,7 +167,7 @@ impl SiteEvidence<'_> {
 
         // A write to a document is no suspect when requests for that document are refused, because
         // the content never causes a refusal. That write was merely the last one to succeed.
-        let is_refused_by_document = lead.series.kind == "document"
+        let is_refused_by_document = lead.series.kind == SeriesKind::Document
             && lead.series.is_client_request()
             && lead.series.is_error_code();
         let is_harmless = |change: &&SuspectChange| {
@@ -191,7 +191,7 @@ impl SiteEvidence<'_> {
 
         // If calls to an export (a function of the app) or to an external server have never worked,
         // the suspected changes created it and did not break it.
-        if lead.is_fault() && [KIND_EXPORT, KIND_SERVER].contains(&lead.series.kind.as_str()) {
+        if lead.is_fault() && lead.series.kind.belongs_to_app() {
             let periods = self
                 .traffic
                 .periods(&|it| it.kind == lead.series.kind && it.object == lead.series.object);
@@ -312,7 +312,7 @@ impl SiteEvidence<'_> {
                 .map(|trend| trend.text.clone())
                 .collect()
         };
-        let is_server_change = lead.series.kind == KIND_SERVER
+        let is_server_change = lead.series.kind == SeriesKind::Server
             && changed_resources
                 .iter()
                 .all(|it| it.kind != ResourceKind::Document && *it != Resource::CALL_SETTINGS);
@@ -329,7 +329,7 @@ impl SiteEvidence<'_> {
         let mut affected = BTreeSet::from_iter(symptoms.filter_map(|it| it.series.component()));
         for export in faults
             .iter()
-            .filter(|it| it.series.kind == KIND_EXPORT)
+            .filter(|it| it.series.kind == SeriesKind::Export)
             .filter_map(|it| it.series.component())
         {
             affected.extend(self.dependencies.users_of(&export).cloned());
@@ -437,7 +437,9 @@ impl SiteEvidence<'_> {
             self.traffic
                 .total(
                     &|series| {
-                        series.kind == "queue" && series.object == queue.name && select(series)
+                        series.kind == SeriesKind::Queue
+                            && series.object == queue.name
+                            && select(series)
                     },
                     MINUTE_S,
                 )
@@ -499,8 +501,9 @@ impl SiteEvidence<'_> {
 /// added a file that nobody reads, and the timeline already records uploads that replace a file
 /// which devices download.
 fn may_cause(writes: &Series, symptom: &Series) -> bool {
-    let is_refused =
-        symptom.is_client_request() && symptom.kind == "bucket" && symptom.is_error_code();
+    let is_refused = symptom.is_client_request()
+        && symptom.kind == SeriesKind::Bucket
+        && symptom.is_error_code();
     writes.activity != "uploads" && !is_refused
 }
 
@@ -547,7 +550,8 @@ fn impact(trend: &Trend, traffic: &Traffic) -> Impact {
     // Treat the app's HTTP handler like requests. If each device has its own token, the requests
     // are split over many small series, and only the handler's series has enough calls to show a
     // fault.
-    let is_handler = trend.series.kind == KIND_EXPORT && trend.series.object == HTTP_HANDLER_EXPORT;
+    let is_handler =
+        trend.series.kind == SeriesKind::Export && trend.series.object == HTTP_HANDLER_EXPORT;
     match (trend.change, trend.series.is_client_request() || is_handler) {
         (FAILS, true) => Impact::RequestsFail,
         (SLOWED, true) => Impact::RequestsSlow,
@@ -575,6 +579,7 @@ fn is_caused_by_lost_machine(trend: &Trend, entries: &[EntryView], now_ms: u64) 
 
 #[cfg(test)]
 mod tests {
+    use super::SeriesKind;
     use super::{
         DELETES, Measure, OK, Period, Series, WRITES, have_calls_stopped_at_change, may_cause,
     };
@@ -610,7 +615,7 @@ mod tests {
     fn neither_a_new_file_nor_a_write_is_blamed_for_refused_requests() {
         let series = |activity, result| Series {
             token: "t".to_owned(),
-            ..Series::new(activity, ("bucket", "b"), result, Measure::Count)
+            ..Series::new(activity, (SeriesKind::Bucket, "b"), result, Measure::Count)
         };
 
         assert!(!may_cause(

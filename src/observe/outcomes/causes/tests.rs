@@ -3,13 +3,11 @@
 //! calling an external server.
 
 use super::{SymptomGroup, group_symptoms};
+use crate::outcomes::SeriesKind;
 use crate::outcomes::dependencies::Dependencies;
 use crate::outcomes::history::{History, MergedHistory};
 use crate::outcomes::traffic::Traffic;
-use crate::outcomes::{
-    APP_CALLS, JOB_ATTEMPTS, JOB_TAKES, KIND_EXPORT, KIND_SERVER, Measure, OK, READS, Series,
-    WAITING,
-};
+use crate::outcomes::{APP_CALLS, JOB_ATTEMPTS, JOB_TAKES, Measure, OK, READS, Series, WAITING};
 use ringfort_proto::resource::Resource;
 use ringfort_proto::resource::ResourceKind::{Bucket, Document, Export, Server, Task};
 
@@ -33,7 +31,7 @@ fn dependencies() -> Dependencies {
     }
 }
 
-fn series(activity: &str, object: (&str, &str), token: &str, result: &str) -> Series {
+fn series(activity: &str, object: (SeriesKind, &str), token: &str, result: &str) -> Series {
     let (result, detail) = result.split_once(' ').unwrap_or((result, ""));
     Series {
         token: token.into(),
@@ -43,15 +41,15 @@ fn series(activity: &str, object: (&str, &str), token: &str, result: &str) -> Se
 }
 
 fn app_call(result: &str) -> Series {
-    series(APP_CALLS, ("", ""), "fleet:tills", result)
+    series(APP_CALLS, (SeriesKind::None, ""), "fleet:tills", result)
 }
 
 fn server_call(server: &str, result: &str) -> Series {
-    series("outgoing calls", (KIND_SERVER, server), "", result)
+    series("outgoing calls", (SeriesKind::Server, server), "", result)
 }
 
 fn price_read(result: &str) -> Series {
-    series(READS, ("bucket", "prices"), "app:shop", result)
+    series(READS, (SeriesKind::Bucket, "prices"), "app:shop", result)
 }
 
 fn handler_samples(succeeds: bool, count: u64) -> Vec<Sample> {
@@ -60,7 +58,7 @@ fn handler_samples(succeeds: bool, count: u64) -> Vec<Sample> {
     } else {
         ["app_failed", "failed"]
     };
-    let run = series("handler calls", (KIND_EXPORT, "fetch"), "", run);
+    let run = series("handler calls", (SeriesKind::Export, "fetch"), "", run);
     vec![(app_call(call), count, 2), (run, count, 2)]
 }
 
@@ -69,12 +67,12 @@ fn worker_samples(response: &str, duration_ms: u64) -> Vec<Sample> {
     vec![
         (server_call("erp", response), 10, duration_ms),
         (
-            series("job runs", (KIND_EXPORT, "invoice"), "", result),
+            series("job runs", (SeriesKind::Export, "invoice"), "", result),
             10,
             duration_ms,
         ),
         (
-            series(JOB_ATTEMPTS, ("queue", "invoices"), "", result),
+            series(JOB_ATTEMPTS, (SeriesKind::Queue, "invoices"), "", result),
             10,
             0,
         ),
@@ -85,7 +83,7 @@ fn backlog_samples(jobs: u64) -> Vec<Sample> {
     vec![(
         Series::new(
             "jobs",
-            ("queue", "invoices"),
+            (SeriesKind::Queue, "invoices"),
             WAITING,
             Measure::ClusterLevel,
         ),
@@ -241,7 +239,7 @@ fn a_missing_key_explains_an_error_status_and_implicates_the_task_of_its_bucket(
             (app_call(call_result), 10, 2),
             (price_read(read_result), 10, 1),
             (
-                series("deliveries", ("sink", "erp"), "", OK),
+                series("deliveries", (SeriesKind::Sink, "erp"), "", OK),
                 if step < 30 { 10 } else { 0 },
                 0,
             ),
@@ -315,7 +313,7 @@ fn a_drained_backlog_is_not_reported() {
 fn a_low_steady_share_of_failed_job_attempts_is_not_reported() {
     let attempts = |result, count| {
         (
-            series(JOB_ATTEMPTS, ("queue", "invoices"), "", result),
+            series(JOB_ATTEMPTS, (SeriesKind::Queue, "invoices"), "", result),
             count,
             0,
         )
@@ -346,7 +344,7 @@ fn a_failing_server_explains_missing_keys_that_its_caller_no_longer_refreshes() 
         let samples = vec![
             (server_call("pricing", call_result), 1, 5),
             (
-                series("task runs", (KIND_EXPORT, "load"), "", run_result),
+                series("task runs", (SeriesKind::Export, "load"), "", run_result),
                 1,
                 5,
             ),
@@ -445,7 +443,7 @@ fn a_rare_call_may_have_broken_at_any_time_since_its_last_success() {
 fn stopped_workers_are_the_cause_of_their_backlog() {
     let groups = simulated_causes(50, |step| {
         let takes = (
-            series(JOB_TAKES, ("queue", "invoices"), "office", OK),
+            series(JOB_TAKES, (SeriesKind::Queue, "invoices"), "office", OK),
             if step < 30 { 10 } else { 0 },
             1,
         );
@@ -461,7 +459,7 @@ fn stopped_workers_are_the_cause_of_their_backlog() {
 fn occasional_typos_are_not_reported_as_a_lasting_failure() {
     let typo = |step| {
         (
-            series("requests", ("", ""), "admin", "no_such_path"),
+            series("requests", (SeriesKind::None, ""), "admin", "no_such_path"),
             u64::from(step % 360 == 0),
             0,
         )
@@ -474,10 +472,10 @@ fn when_several_processing_stages_stop_the_earliest_stage_is_the_cause() {
     let groups = simulated_causes(45, |step| {
         let count = if step < 30 { 10 } else { 0 };
         let work = [
-            series(JOB_TAKES, ("queue", "receipts"), "printer", OK),
-            series("deliveries", ("sink", "warehouse"), "", OK),
-            series("new jobs", ("queue", "receipts"), "", OK),
-            series("method calls", (KIND_EXPORT, "Till.sell"), "", OK),
+            series(JOB_TAKES, (SeriesKind::Queue, "receipts"), "printer", OK),
+            series("deliveries", (SeriesKind::Sink, "warehouse"), "", OK),
+            series("new jobs", (SeriesKind::Queue, "receipts"), "", OK),
+            series("method calls", (SeriesKind::Export, "Till.sell"), "", OK),
         ];
         vec![
             handler_samples(true, 10),
@@ -496,7 +494,7 @@ fn a_second_worker_that_takes_half_of_the_jobs_is_reported() {
     let groups = simulated_causes(45, |step| {
         let takes = |token, count| {
             (
-                series(JOB_TAKES, ("queue", "receipts"), token, OK),
+                series(JOB_TAKES, (SeriesKind::Queue, "receipts"), token, OK),
                 count,
                 1,
             )
@@ -539,7 +537,7 @@ fn a_document_is_not_suspected_if_blocked_devices_reduce_its_fetches() {
             handler_samples(true, served_count),
             vec![(app_call("device_blocked"), 20 - served_count, 1)],
             vec![(
-                series("fetches", ("document", "tariff"), "app:shop", OK),
+                series("fetches", (SeriesKind::Document, "tariff"), "app:shop", OK),
                 served_count,
                 1,
             )],
